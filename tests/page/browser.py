@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import os
 import re
 import shutil
 from collections.abc import AsyncIterator
@@ -12,7 +13,17 @@ from typing import Any
 from aiohttp import ClientSession, ClientWebSocketResponse
 
 COMMAND = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
-FLAGS = ("--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run", "--remote-debugging-port=0")
+FLAGS = (
+    "--headless=new",
+    "--disable-gpu",
+    "--disable-quic",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--no-first-run",
+    "--remote-debugging-port=0",
+    *(["--no-sandbox"] if os.geteuid() == 0 else []),  # Chromium does not start as root with its sandbox
+)
 
 
 class Tab:
