@@ -1,6 +1,7 @@
 """What the bearer of an access token may do.
 
 Each route names a role. A viewer reads, an operator also changes tasks, and an admin may do everything.
+The token of a tenant has its role in that tenant alone. A route is closed to it unless the route names a scope.
 """
 
 import asyncio
@@ -9,7 +10,7 @@ from typing import Any
 
 from aiohttp import web
 
-from node.api.route import Caller, Route
+from node.api.route import Caller, Route, own_tenant
 from node.problems import Refused, refuse
 from node.schema import ROLES
 from node.security.access_tokens import PREFIX, AccessTokens, is_damaged, verifier_of
@@ -76,3 +77,20 @@ def require_role(caller: Caller, route: Route) -> None:
             f"this needs the role {needed}, but the access token {caller.name!r} has the role {caller.role}: "
             f"ask an admin for another with `collect access create NAME --role {needed}`",
         )
+
+
+def require_scope(request: web.Request, route: Route) -> None:
+    """Raises Refused 403 if the token of a tenant asks for the whole mesh, or names another tenant."""
+    own = own_tenant(request)
+    if own is None:
+        return
+    if route.scope == "mesh":
+        raise _outside(own, "the whole mesh")
+    for named in (request.match_info.get("tenant"), *request.query.getall("tenant", ())):
+        if named and named != own:
+            raise _outside(own, f"the tenant {named[:64]!r}")
+
+
+def _outside(own: str, wanted: str) -> Refused:
+    detail = f"this concerns {wanted}, but your token is for the tenant {own!r}: ask an admin of the mesh"
+    return refuse(403, "tenant", detail)

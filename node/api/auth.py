@@ -19,7 +19,7 @@ from pathlib import Path
 from aiohttp import web
 
 from node.address import host_of, is_loopback
-from node.api.access import TokenBearers, require_role
+from node.api.access import TokenBearers, require_role, require_scope
 from node.api.route import CALLER, Caller, route_of
 from node.api.sessions import SESSIONS
 from node.clock import boottime
@@ -89,6 +89,7 @@ class ApiToken:
             self._tell(request)
             raise
         if route is not None and not route.open:
+            require_scope(request, route)
             require_role(request[CALLER], route)
 
     def _caller(self, request: web.Request) -> Caller:

@@ -13,7 +13,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from node.api.connections import CONNECTIONS
-from node.api.route import TOML
+from node.api.route import TOML, own_tenant
 from node.problems import bad_parameter, invalid, refuse
 from node.schema import Limits, Retry, Seconds
 from node.spec.check import convert_fields, parse_json
@@ -144,7 +144,8 @@ def ref_of(request: web.Request) -> str:
 
 
 def tenant_of(request: web.Request) -> str | None:
-    return request.query.get("tenant")
+    """The tenant that the request is limited to, by its token or by its parameter. None: all tenants."""
+    return own_tenant(request) or request.query.get("tenant")
 
 
 class PatchBody(Section):

@@ -3,7 +3,7 @@
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Annotated, Any, NamedTuple, TypeVar, cast
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar, cast
 
 from aiohttp import web
 from msgspec import Meta
@@ -39,6 +39,8 @@ class Route:
     `answers`: status -> type of the answer. `answer_media`: the media that answers may have.
     `problems`: statuses of its own refusals; those that any operation can give are added by the document.
     `role`: the least role that may do it. Without one it is for admins alone, and a test fails.
+    `scope`: what the token of a tenant gets. "mesh": a refusal. "tenant": its own part, because the handler keeps to
+    `tenant_of(request)`. "shared": the same as all others, because the answer tells nothing of any tenant.
     """
 
     method: str
@@ -55,6 +57,7 @@ class Route:
     answer_media: tuple[str, ...] = (JSON,)
     problems: tuple[int, ...] = ()
     role: Role | None = None
+    scope: Literal["mesh", "tenant", "shared"] = "mesh"
     open: bool = False
 
 
@@ -91,14 +94,29 @@ ROUTES = web.AppKey("routes", dict[web.AbstractRoute, Route])
 
 
 class Caller(NamedTuple):
-    """Who sent a request: the name of the token, and its role."""
+    """Who sent a request: the name of the token, its role, and its tenant. Without a tenant it acts in all."""
 
     name: str
     role: str
+    tenant: str | None = None
 
 
 CALLER = web.RequestKey("caller", Caller)
 """Missing in a request without a valid token. Only open routes are answered then."""
+
+
+CHANGE = web.RequestKey("change", tuple[Any, Any])
+
+
+def record_change(request: web.Request, before: Any, after: Any) -> None:
+    """Tell the audit log what the request has changed. Give tables or structs without secrets, or None for nothing."""
+    request[CHANGE] = before, after
+
+
+def own_tenant(request: web.Request) -> str | None:
+    """The tenant of the token; None for a token of the whole mesh."""
+    caller = request.get(CALLER)
+    return None if caller is None else caller.tenant
 
 
 def route_of(request: web.Request) -> Route | None:
