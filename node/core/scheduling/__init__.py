@@ -8,7 +8,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `pace`: how fast a run reads now
 - `retry_delay`, `rates`: how long a shard waits before it is tried again, and its share of the rate limit
 - `run_start`: what a new run starts from: the cursor, the gaps, or the run that it retries
-- `queue`: which waiting work is next: priorities, fair shares between tenants, bulk groups
+- `queue`: which waiting work is next: fair shares between tenants, priorities, bulk groups
 - `eligibility`: which nodes can run a task, and why the others cannot
 - `leasing`: leases waiting work to executors, and takes it back
 - `results`: turns the reports of executors into facts: progress, retries, the end of a run

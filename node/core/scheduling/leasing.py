@@ -239,7 +239,7 @@ class Leasing:
         node = self._node_for_short(needs)
         if node is None:
             return 0
-        count = min(self._credit_of(node).short, BULK_AT_ONCE)
+        count = min(self._credit_of(node).short, BULK_AT_ONCE, self.table.backlog.room(group.tenant))
         token = self.table.token(group.slot)
         now = self.table.now
         jobs = []

@@ -1,8 +1,10 @@
-"""Which waiting work is next: strict priorities, then fair shares between tenants, then first come, first served.
+"""Which waiting work is next: fair shares between tenants, then strict priorities, then first come, first served.
 
-Shares are fair by virtual time. Each tenant has a clock that advances by the jobs it is given, and the tenant whose
-clock is furthest behind is next. The clock of a tenant that was idle starts at the lowest of the others, so idle time
-earns nothing.
+Tenants come before priorities. Otherwise one tenant could stop all others by giving its tasks the highest priority.
+
+Shares are fair by virtual time (start-time fair queueing; Goyal, Vin and Cheng, 1996). Each tenant has a clock that
+advances by the jobs it is given, divided by its weight. The tenant whose clock is furthest behind is next. No clock is
+behind the start of the last lease, so idle time earns nothing.
 
 A bulk group is queued as one item. It holds unsharded one-off tasks of one batch and priority, of which nothing but
 the spec is known. Such a task costs one place in a deque until it is leased, and one bit in a bitmap when it is done.
@@ -11,7 +13,7 @@ With the first unusual event (a user's request, a failure, a dead letter) the ta
 """
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 
 from pyroaring import BitMap
@@ -20,12 +22,15 @@ from gossip.identity import NodeId
 from node.core.protocol.jobs import Counts
 from state.facts import Group, Outcomes
 
-CLASSES = 10
+FIRST = 10
+"""The level above all priorities."""
+UNLIMITED = 1 << 60
 
 
 class Item(Protocol):
     """Work that waits to be leased. An item is queued once; pushing it again changes nothing. `short`: whether it
-    needs a node's credit for short jobs or for long ones. `first`: whether it goes before the others of its queue.
+    needs a node's credit for short jobs or for long ones. `first`: whether it goes before the others of its tenant,
+    even beyond the tenant's limit. `jobs`: how many of its jobs are leased now.
     """
 
     queued: bool
@@ -38,93 +43,130 @@ class Item(Protocol):
     def short(self) -> bool: ...
     @property
     def first(self) -> bool: ...
+    @property
+    def jobs(self) -> int: ...
 
 
-class _Class:
-    """The items of one priority. `queues`: the long items and the short items of each tenant, in order of arrival.
-    Both share the tenant's clock.
+def _level(item: Item) -> int:
+    return FIRST if item.first else item.priority
+
+
+class _Lane:
+    """The short items or the long items. They take different places on a node, so each kind is shared by itself.
+
+    `queues`: tenant -> level -> items in order of arrival. Empty queues are removed.
     """
 
-    __slots__ = ("clocks", "queues")
-
     def __init__(self) -> None:
-        self.queues: dict[str, tuple[deque[Item], deque[Item]]] = {}
-        self.clocks: dict[str, float] = {}
+        self.queues: dict[str, dict[int, deque[Item]]] = {}
+        self._clocks: dict[str, float] = {}
+        self._now = 0.0
 
-    def queue(self, tenant: str, *, short: bool) -> deque[Item]:
-        found = self.queues.get(tenant)
-        if found is None:
-            found = self.queues[tenant] = deque(), deque()
-            self.clocks[tenant] = min(self.clocks.values(), default=0.0)
-        return found[short]
+    def add(self, item: Item, level: int) -> None:
+        self.queues.setdefault(item.tenant, {}).setdefault(level, deque()).append(item)
 
-    def head(self, *, short: bool, long: bool) -> Item | None:
-        """The first item of the tenant that is furthest behind. Long items go before short ones."""
-        best: tuple[float, str] | None = None
-        for tenant, (long_items, short_items) in list(self.queues.items()):
-            if not long_items and not short_items:
-                del self.queues[tenant], self.clocks[tenant]
-            elif (long and long_items) or (short and short_items):
-                place = (self.clocks[tenant], tenant)
-                best = place if best is None else min(best, place)
-        if best is None:
+    def remove(self, item: Item, level: int) -> None:
+        levels = self.queues[item.tenant]
+        levels[level].remove(item)
+        if not levels[level]:
+            del levels[level]
+        if not levels:
+            del self.queues[item.tenant]
+
+    def head(self, room: Callable[[str], int]) -> Item | None:
+        """The first item of the tenant that is furthest behind, among the tenants that may start a job."""
+        ready = [tenant for tenant, levels in self.queues.items() if FIRST in levels or room(tenant) > 0]
+        if not ready:
             return None
-        long_items, short_items = self.queues[best[1]]
-        return long_items[0] if long and long_items else short_items[0]
+        levels = self.queues[min(ready, key=self._clock)]
+        return levels[max(levels)][0]
+
+    def advance(self, tenant: str, by: float) -> None:
+        self._now = self._clock(tenant)
+        self._clocks[tenant] = self._now + by
+
+    def _clock(self, tenant: str) -> float:
+        return max(self._now, self._clocks.get(tenant, 0.0))
 
 
 class Backlog:
-    """Items with work that can be leased. Items that no node can take now are parked until `unpark`."""
+    """Items with work that can be leased. Items that no node can take now are parked until `unpark`.
+
+    `weights`: tenant -> its share, by default 1. `limits`: tenant -> how many of its jobs may be leased at once.
+    """
 
     def __init__(self) -> None:
-        self._classes = [_Class() for _ in range(CLASSES)]
+        self.weights: Mapping[str, float] = {}
+        self.limits: Mapping[str, int] = {}
+        self._lanes = _Lane(), _Lane()
         self._parked: list[Item] = []
         self._where: dict[int, tuple[int, bool]] = {}
-        """id of a queued item -> its priority and kind when it was pushed"""
+        """id of a queued item -> its level and kind when it was pushed"""
+        self._served: dict[str, set[Item]] = {}
+        """Tenant with a limit -> its items that may have leased jobs."""
 
     @property
     def waiting(self) -> bool:
         """Whether anything is queued and not parked."""
         return bool(self._where)
 
+    def waits(self, tenant: str) -> bool:
+        """The same for one tenant."""
+        return any(tenant in lane.queues for lane in self._lanes)
+
+    def limit(self, limits: Mapping[str, int], items: Iterable[Item]) -> None:
+        """Replace the limits. `items`: all that may have leased jobs now."""
+        self.limits, self._served = limits, {tenant: set() for tenant in limits}
+        for item in items if limits else ():
+            if item.tenant in limits:
+                self._served[item.tenant].add(item)
+
+    def room(self, tenant: str) -> int:
+        """How many more jobs of the tenant may be leased now."""
+        if tenant not in self.limits:
+            return UNLIMITED
+        served = self._served[tenant] = {item for item in self._served[tenant] if item.jobs}
+        return self.limits[tenant] - sum(item.jobs for item in served)
+
     def push(self, item: Item) -> None:
         if not item.queued:
             item.queued = True
-            queue = self._classes[item.priority].queue(item.tenant, short=item.short)
-            (queue.appendleft if item.first else queue.append)(item)
-            self._where[id(item)] = item.priority, item.short
+            self._lanes[item.short].add(item, _level(item))
+            self._where[id(item)] = _level(item), item.short
 
     def next(self, *, short: bool = True, long: bool = True) -> Item | None:
         """The item to serve next, among the kinds that may be served. It stays at the head of its queue. Items whose
         priority or kind has changed are moved first.
         """
         while (item := self._head(short=short, long=long)) is not None:
-            if self._where[id(item)] == (item.priority, item.short):
+            if self._where[id(item)] == (_level(item), item.short):
                 return item
             self.done(item)
             self.push(item)
         return None
 
     def _head(self, *, short: bool, long: bool) -> Item | None:
-        for level in reversed(self._classes):
-            if level.queues and (item := level.head(short=short, long=long)) is not None:
-                return item
-        return None
+        """A long item goes before a short one, unless its own tenant has given the short one a higher priority."""
+        large = self._lanes[False].head(self.room) if long else None
+        small = self._lanes[True].head(self.room) if short else None
+        if large is None or small is None:
+            return small if large is None else large
+        return small if small.tenant == large.tenant and small.priority > large.priority else large
 
     def remove(self, item: Item) -> None:
         """Remove the item, wherever it waits. Push it again to queue it by its current priority."""
-        if not item.queued:
-            return
-        where = self._where.pop(id(item), None)
-        if where is not None:
-            self._queue(item, where).remove(item)
-        else:
+        if id(item) in self._where:
+            self._take(item)
+        elif item.queued:
             self._parked.remove(item)
         item.queued = False
 
     def charge(self, item: Item, units: int) -> None:
         """The item was given this many jobs: advance its tenant's clock."""
-        self._classes[self._where[id(item)][0]].clocks[item.tenant] += units
+        tenant = item.tenant
+        self._lanes[self._where[id(item)][1]].advance(tenant, units / self.weights.get(tenant, 1.0))
+        if tenant in self._served:
+            self._served[tenant].add(item)
 
     def done(self, item: Item) -> None:
         """Remove the item from the head of its queue: it has no more work to lease now."""
@@ -137,11 +179,8 @@ class Backlog:
         self._parked.append(item)
 
     def _take(self, item: Item) -> None:
-        taken = self._queue(item, self._where.pop(id(item))).popleft()
-        assert taken is item
-
-    def _queue(self, item: Item, where: tuple[int, bool]) -> deque[Item]:
-        return self._classes[where[0]].queue(item.tenant, short=where[1])
+        level, short = self._where.pop(id(item))
+        self._lanes[short].remove(item, level)
 
     def unpark(self) -> None:
         parked, self._parked = self._parked, []
@@ -167,6 +206,10 @@ class BulkGroup:
         self.leased: dict[int, tuple[NodeId, float]] = {}
         self.outcomes: dict[OutcomeKey, BitMap] = {}
         self.queued = False
+
+    @property
+    def jobs(self) -> int:
+        return len(self.leased)
 
     def __len__(self) -> int:
         return len(self.pending) + len(self.leased)

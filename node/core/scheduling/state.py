@@ -2,11 +2,12 @@
 
 import heapq
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import chain
 
 from gossip.identity import NodeId
 from node.core.protocol.effects import Effect, Notice
-from node.core.scheduling.queue import Backlog, BulkGroup
+from node.core.scheduling.queue import Backlog, BulkGroup, Item
 from node.core.scheduling.task import LiveTask, TaskIndex, WorkKey
 from sharding.ids import TaskId
 from sharding.ownership import Ownership, Token, next_token
@@ -71,6 +72,10 @@ class SchedulerState:
         """A number that this writer has not used yet. It makes the key of an immutable fact unique."""
         self._serial += 1
         return self._serial
+
+    def items(self) -> Iterator[Item]:
+        """All work that is live."""
+        return chain(self.tasks.values(), *self.bulk.values())
 
     def has_work(self, slot: int) -> bool:
         """Whether any task of the slot is live."""

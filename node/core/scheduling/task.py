@@ -68,6 +68,10 @@ class LiveTask:
         return self.run is not None and self.run.phase == "publish"
 
     @property
+    def jobs(self) -> int:
+        return 0 if self.run is None else len(self.run.leased())
+
+    @property
     def priority(self) -> int:
         return self.effective.priority
 

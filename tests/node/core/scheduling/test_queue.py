@@ -13,6 +13,7 @@ class Thing:
     def __init__(self, tenant: str, priority: int = 5, units: int = 1, *, short: bool = False) -> None:
         self.tenant, self.priority, self.units, self.short = tenant, priority, units, short
         self.queued = self.first = False
+        self.jobs = 0
 
 
 def serve(backlog: Backlog, most: int = 10_000) -> list[Thing]:
@@ -22,6 +23,7 @@ def serve(backlog: Backlog, most: int = 10_000) -> list[Thing]:
         assert isinstance(item, Thing)
         served.append(item)
         item.units -= 1
+        item.jobs += 1
         backlog.charge(item, 1)
         if item.units == 0:
             backlog.done(item)
@@ -45,6 +47,37 @@ def test_tenants_share_evenly() -> None:
         backlog.push(Thing("few", units=50))
     count = Counter(thing.tenant for thing in serve(backlog, 200))
     assert abs(count["many"] - count["few"]) <= 1
+
+
+def test_weights_decide_the_shares_and_change_on_a_live_backlog() -> None:
+    backlog = Backlog()
+    backlog.push(Thing("a", units=5000))
+    backlog.push(Thing("b", units=5000))
+    for heavy in "ab":
+        backlog.weights = {heavy: 3}
+        assert abs(Counter(thing.tenant for thing in serve(backlog, 400))[heavy] - 300) <= 2
+
+
+def test_no_priority_keeps_another_tenant_waiting() -> None:
+    backlog, modest = Backlog(), Thing("modest", 0)
+    backlog.push(Thing("hostile", 9, units=500_000))
+    serve(backlog, 100)
+    backlog.push(modest)
+    assert backlog.next() is modest
+
+
+def test_a_tenant_at_its_limit_only_publishes_until_a_job_ends() -> None:
+    backlog = Backlog()
+    limited, free, result = Thing("a", units=10), Thing("b", units=10), Thing("a", short=True)
+    limited.jobs, result.first = 1, True
+    backlog.limit({"a": 3}, [limited])
+    backlog.push(limited)
+    backlog.push(free)
+    assert Counter(serve(backlog)) == {limited: 2, free: 10}
+    limited.jobs -= 1
+    assert serve(backlog) == [limited]
+    backlog.push(result)
+    assert serve(backlog) == [result]
 
 
 def test_idleness_saves_nothing_up() -> None:
