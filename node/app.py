@@ -156,6 +156,7 @@ class App:
             workers=config.resources.workers,
             worker_memory=config.resources.worker_memory,
             locks=locks.answer,
+            ask=self.driver.rpc.call_here,
         )
         await runner.start()
         life.push_async_callback(runner.close)

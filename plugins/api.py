@@ -15,6 +15,9 @@ also reads the class attributes below. Only `Options` is required.
               "incremental" without the table [incremental]. See `Since`. Needs `sharded = False`
     replays   bool, default True. False: the source gives each record once, as a queue does. Needs `acknowledge`, and a
               position that never comes again, so that no sink takes new records for records that it has
+    steady    bool, default True. False: a second reading may cut the source into other batches, for example by time.
+              After a crash the shard then continues at the position of its sinks, without looking for the dead
+              letters of the last commit
     inline    bool, default False. True: shards run on the node's event loop, so the plugin must be cheap or
               purely asynchronous. False: shards run in worker processes
     budgeted  bool, default False. True: the collector itself awaits `context.budget` before each request.
@@ -361,6 +364,46 @@ class Locks(Protocol):
         ...
 
 
+class Cache(Protocol):
+    """Values that all tasks of a tenant share, on all nodes. An entry may be missing at any time.
+
+    `kind`: a fixed word for what the values are, such as "robots". The metrics show the hits of each kind. A key may
+    contain credentials, because only its hash is stored. After a `put` other nodes may see the old value for a minute.
+
+    `durable`: the entry is written to the disks of up to three nodes, and ordinary entries do not displace it. Never
+    give its key another value. Only then can a call fail, with Retryable (code "cache").
+    """
+
+    async def get(self, kind: str, keys: Sequence[str], *, durable: bool = False) -> dict[str, bytes]:
+        """The entries that were found."""
+        ...
+
+    async def put(
+        self, kind: str, entries: Mapping[str, bytes], *, ttl: float, durable: bool = False
+    ) -> None:
+        """Keep the entries for `ttl` seconds. A value above 3 MiB is not kept."""
+        ...
+
+
+class _NoCache:
+    async def get(self, *_: Any, **__: Any) -> dict[str, bytes]:
+        return {}
+
+    async def put(self, *_: Any, **__: Any) -> None:
+        pass
+
+
+NO_CACHE: Cache = _NoCache()
+"""For a host without a cache: it keeps nothing."""
+
+
+class Program(msgspec.Struct, frozen=True):
+    """A program that `[exec]` allows. `folder`: where its command is looked up before PATH."""
+
+    command: tuple[str, ...]
+    folder: str = ""
+
+
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
     """One table, collection or queue that a source offers, as `Collector.discover` returns it.
 
@@ -393,6 +436,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     http: Callable[[], Any] | None = None
     network: Network | None = None
     locks: Locks | None = None
+    cache: Cache = NO_CACHE
+    programs: Mapping[str, Program] = {}
     known: Mapping[str, Sequence[str]] = {}
 
 

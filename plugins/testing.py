@@ -86,6 +86,19 @@ class Counters:
         self.counts[name] += amount
 
 
+class MemoryCache:
+    """A cache for tests. Its `entries` never expire."""
+
+    def __init__(self) -> None:
+        self.entries: dict[tuple[str, str], bytes] = {}
+
+    async def get(self, kind: str, keys: Sequence[str], **_: Any) -> dict[str, bytes]:
+        return {key: self.entries[kind, key] for key in keys if (kind, key) in self.entries}
+
+    async def put(self, kind: str, entries: Mapping[str, bytes], **_: Any) -> None:
+        self.entries |= {(kind, key): value for key, value in entries.items()}
+
+
 def plugin_context(
     options: Any, *, roots: Any = None, http: Callable[[], Any] | None = None
 ) -> PluginContext:
@@ -98,6 +111,7 @@ def plugin_context(
         clock=time.time,
         log=lambda *_, **__: None,
         http=http,
+        cache=MemoryCache(),
     )
 
 

@@ -19,6 +19,7 @@ delivery never depends on them.
     dead_letters     collects rejected records and fails a shard that has too many; replays them
     plugins          creates and initializes the plugins that a task names
     plugin_context   what a plugin can use: rate limit, counters, named locks
+    cache            the node's cache, as the plugins of one tenant see it
     worker_pool      starts, feeds and stops worker processes
     worker           the main program of a worker process
     worker_protocol  the messages between a node and its workers

@@ -156,7 +156,7 @@ class Pipeline:
         """
         least = self._sinks.least
         unreported = self._first and least is not None and not self._plugins.job.letters
-        return self.progress.position if unreported else least
+        return self.progress.position if unreported and self._plugins.steady else least
 
     async def _reading(self, resume: Position) -> None:
         """Read the source from `resume` until it ends or the job must stop, and commit what was written."""

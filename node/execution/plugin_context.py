@@ -106,6 +106,9 @@ class _View:
         self._tally.add(self._plugin, name, amount)
 
 
+Ask = Callable[[str, dict[str, Any]], Awaitable[Any]]
+"""`(operation, arguments)`: one of the `calls` of a service of this node. Raises Refused."""
+
 AskLock = Callable[[str, dict[str, Any]], Awaitable[Lock]]
 """`(operation, arguments)`: acquire, renew or release a lock. Raises Refused."""
 

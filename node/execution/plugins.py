@@ -8,14 +8,16 @@ from typing import Any, Protocol, cast
 import msgspec
 
 from node.core.protocol.jobs import Job
+from node.execution.cache import TenantCache
 from node.execution.dead_letters import ReplaySource
 from node.execution.loop import Turn
-from node.execution.plugin_context import AskLock, Gcra, TaskLocks, Unlimited
+from node.execution.plugin_context import Ask, AskLock, Gcra, TaskLocks, Unlimited
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets, scrub_record
 from node.schema import TaskSpec
 from node.spec.effective import all_keyed
 from plugins.api import (
+    NO_CACHE,
     Budget,
     Collector,
     CollectRequest,
@@ -23,6 +25,7 @@ from plugins.api import (
     Network,
     Permanent,
     PluginContext,
+    Program,
     Sink,
     SinkContext,
     Transform,
@@ -84,6 +87,8 @@ class PluginHost:
     http: Callable[[], Any] | None = None
     network: Network | None = None
     locks: AskLock | None = None
+    ask: Ask | None = None
+    programs: Mapping[str, Program] = field(default_factory=dict)
     cadence: Cadence = field(default_factory=Cadence)
 
 
@@ -143,6 +148,11 @@ class JobPlugins:
     def replays(self) -> bool:
         """Whether the source can be read again from an earlier position."""
         return bool(self.job.letters) or getattr(self._host.registry.collector(self.source), "replays", True)
+
+    @property
+    def steady(self) -> bool:
+        """Whether the source is cut into the same batches when it is read again."""
+        return getattr(self._host.registry.collector(self.source), "steady", True)
 
     def request(self) -> CollectRequest:
         job = self.job
@@ -214,6 +224,8 @@ class JobPlugins:
             http=host.http,
             network=host.network,
             locks=None if host.locks is None else TaskLocks(host.locks, self.job.tenant, self._holder()),
+            cache=NO_CACHE if host.ask is None else TenantCache(host.ask, self.job.tenant),
+            programs=host.programs,
         )
 
     def _holder(self) -> str:

@@ -18,12 +18,13 @@ import msgspec
 from node.core.protocol.jobs import Job, JobKey, Report
 from node.execution.job import GRACE, JobRun, refusal
 from node.execution.loop import JobLoop, StopReason, Turn
-from node.execution.plugin_context import AskLock, Tally
+from node.execution.plugin_context import Ask, AskLock, Tally
 from node.execution.plugins import Cadence, JobPlugins, PluginHost, Registry
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
 from node.execution.worker_pool import Pool
 from node.execution.worker_protocol import Setup
+from plugins.api import Program
 from plugins.http.session import Web
 from plugins.net import NetworkRules
 
@@ -78,6 +79,8 @@ class Runner:
         worker_registry: str = "plugins.registry:Registry.installed",
         cadence: Cadence | None = None,
         locks: AskLock | None = None,
+        ask: Ask | None = None,
+        programs: dict[str, Program] | None = None,
     ) -> None:
         cadence = cadence or Cadence()
         self._on_report = on_report
@@ -100,6 +103,8 @@ class Runner:
             http=self._web.session,
             network=network,
             locks=locks,
+            ask=ask,
+            programs=programs or {},
             cadence=cadence,
         )
         self._loop: JobLoop[_Entry] = JobLoop(self._run, self._host.turn)
@@ -109,6 +114,7 @@ class Runner:
             private=list(map(str, roots.private)),
             secrets=None if secrets.folder is None else str(secrets.folder),
             network=network.arguments,
+            programs=programs or {},
             cadence=cadence,
         )
         size = workers or os.cpu_count() or 1
@@ -120,6 +126,7 @@ class Runner:
             log=log,
             tally=self._tally,
             locks=locks,
+            ask=ask,
         )
 
     def submit(self, job: Job) -> None:

@@ -29,11 +29,11 @@ from node.execution.secrets import Secrets, clean
 from node.execution.worker_protocol import (
     Frames,
     JobReported,
-    LockReply,
-    LockRequests,
     Message,
     PluginCounted,
     PluginLogged,
+    Questions,
+    Reply,
     SetRate,
     Setup,
     StartJob,
@@ -60,7 +60,7 @@ class Link(asyncio.Protocol):
         self._tally = Tally()
         self._job_runs: dict[JobKey, JobRun] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._lock_requests = LockRequests(self._send)
+        self._questions = Questions(self._send)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -81,8 +81,8 @@ class Link(asyncio.Protocol):
                 case SetRate(key, rate):
                     if key in self._job_runs:
                         self._job_runs[key].plugins.pace(rate)
-                case LockReply():
-                    self._lock_requests.resolve(message)
+                case Reply():
+                    self._questions.resolve(message)
                 case _:
                     pass
 
@@ -140,7 +140,9 @@ class Link(asyncio.Protocol):
             http=Web(rules).session,
             network=rules,
             cadence=setup.cadence,
-            locks=self._lock_requests.ask,
+            locks=self._questions.ask_lock,
+            ask=self._questions.ask,
+            programs=setup.programs,
         )
 
 

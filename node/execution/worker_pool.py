@@ -18,20 +18,20 @@ import msgspec
 import psutil
 
 from node.core.protocol.jobs import Job, JobKey, Report
-from node.execution.plugin_context import AskLock, Tally
+from node.execution.plugin_context import Ask, AskLock, Tally
 from node.execution.worker_protocol import (
     Frames,
     JobReported,
-    LockReply,
-    LockRequest,
     Message,
     PluginCounted,
     PluginLogged,
+    Question,
+    Reply,
     SetRate,
     Setup,
     StartJob,
     StopJob,
-    answer_lock_request,
+    answer,
     frame,
 )
 
@@ -61,6 +61,7 @@ class Pool:
         log: Callable[..., None],
         tally: Tally,
         locks: AskLock | None = None,
+        ask: Ask | None = None,
     ) -> None:
         self._setup = setup
         self._size = size
@@ -68,7 +69,7 @@ class Pool:
         self.emit = emit
         self.log = log
         self.tally = tally
-        self.locks = locks
+        self.parts = {"locks": locks, "services": ask}
         self._workers: list[Worker] = []
         self._leaving: list[Worker] = []
         """Workers that are exiting or dead, and not reaped yet."""
@@ -145,7 +146,7 @@ class Worker(asyncio.Protocol):
         self._cause = ""
         """Why the node has killed it."""
         self.jobs: dict[JobKey, Report] = {}
-        self._lock_requests: set[asyncio.Task[LockReply]] = set()
+        self._questions: set[asyncio.Task[Reply]] = set()
         self._deadlines: dict[JobKey, float] = {}
         self.idle_since = loop.time()
         ours, theirs = socket.socketpair()
@@ -220,19 +221,19 @@ class Worker(asyncio.Protocol):
                     self._on_report(report)
                 case PluginLogged(event, fields):
                     self._pool.log(event, **fields)
-                case LockRequest():
-                    self._answer_lock_request(message)
+                case Question():
+                    self._answer(message)
                 case PluginCounted(counts):
                     self._pool.tally.merge(counts)
                 case _:
                     pass
 
-    def _answer_lock_request(self, request: LockRequest) -> None:
-        task = asyncio.get_running_loop().create_task(answer_lock_request(request, self._pool.locks))
-        self._lock_requests.add(task)
+    def _answer(self, request: Question) -> None:
+        task = asyncio.get_running_loop().create_task(answer(request, self._pool.parts))
+        self._questions.add(task)
 
-        def done(task: "asyncio.Task[LockReply]") -> None:
-            self._lock_requests.discard(task)
+        def done(task: "asyncio.Task[Reply]") -> None:
+            self._questions.discard(task)
             if not task.cancelled() and not self._hung_up:
                 self.send(task.result())
 

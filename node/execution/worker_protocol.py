@@ -1,7 +1,7 @@
 """The messages between a node and its worker processes: MessagePack frames over a socket pair.
 
-    node -> worker    Setup (first, once), StartJob, StopJob, SetRate, LockReply
-    worker -> node    JobReported, PluginLogged, PluginCounted, LockRequest
+    node -> worker    Setup (first, once), StartJob, StopJob, SetRate, Reply
+    worker -> node    JobReported, PluginLogged, PluginCounted, Question
 
 A frame is its length (4 bytes, big-endian) followed by one message. Both ends run the same program and the
 socket is private. So a frame that does not decode is a bug, and the error is raised.
@@ -9,16 +9,17 @@ socket is private. So a frame that does not decode is a bug, and the error is ra
 
 import asyncio
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import msgspec
 
 from node.core.protocol.jobs import Job, JobKey, Report
-from node.execution.plugin_context import AskLock
+from node.execution.plugin_context import Ask
 from node.execution.plugins import Cadence
-from node.problems import Refused
+from node.problems import Refused, refuse
 from node.schema import Lock, Problem
+from plugins.api import Program
 
 _LENGTH = struct.Struct(">I")
 
@@ -35,6 +36,7 @@ class Setup(msgspec.Struct, frozen=True, array_like=True, tag=0):
     secrets: str | None
     network: dict[str, Any]
     cadence: Cadence
+    programs: dict[str, Program] = {}
 
 
 class StartJob(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -76,33 +78,24 @@ class PluginCounted(msgspec.Struct, frozen=True, array_like=True, tag=5):
     counts: dict[str, dict[str, int]]
 
 
-class LockRequest(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """A plugin acquires, renews or releases a named lock. Answered by LockReply."""
+class Question(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """A plugin asks its node. `part`: "locks" or "services". Answered by Reply."""
 
     number: int
+    part: str
     operation: str
     arguments: dict[str, Any]
 
 
-class LockReply(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """`value`: the lock, or the problem and `retry_after` if the request was refused."""
+class Reply(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """`value`: the answer, or the problem and `retry_after` if the request was refused."""
 
     number: int
     ok: bool
     value: Any
 
 
-Message = (
-    Setup
-    | StartJob
-    | StopJob
-    | SetRate
-    | JobReported
-    | PluginLogged
-    | PluginCounted
-    | LockRequest
-    | LockReply
-)
+Message = Setup | StartJob | StopJob | SetRate | JobReported | PluginLogged | PluginCounted | Question | Reply
 
 _encoder = msgspec.msgpack.Encoder(enc_hook=repr)
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
@@ -133,29 +126,32 @@ class Frames:
         del self._buffer[:at]
 
 
-class LockRequests:
-    """The worker's end: sends lock requests to the node and waits for the replies."""
+class Questions:
+    """The worker's end: sends questions to the node and waits for the replies."""
 
-    def __init__(self, send: Callable[[LockRequest], None]) -> None:
+    def __init__(self, send: Callable[[Question], None]) -> None:
         self._send = send
-        self._waiting: dict[int, asyncio.Future[LockReply]] = {}
+        self._waiting: dict[int, asyncio.Future[Reply]] = {}
         self._number = 0
 
-    async def ask(self, operation: str, arguments: dict[str, Any]) -> Lock:
+    async def ask_lock(self, operation: str, arguments: dict[str, Any]) -> Lock:
+        return msgspec.convert(await self.ask(operation, arguments, part="locks"), Lock)
+
+    async def ask(self, operation: str, arguments: dict[str, Any], *, part: str = "services") -> Any:
         self._number += 1
         number = self._number
         future = self._waiting[number] = asyncio.get_running_loop().create_future()
         try:
-            self._send(LockRequest(number, operation, arguments))
+            self._send(Question(number, part, operation, arguments))
             reply = await future
         finally:
             del self._waiting[number]
         if reply.ok:
-            return msgspec.convert(reply.value, Lock)
+            return reply.value
         refusal = msgspec.convert(reply.value, _Refusal)
         raise Refused(refusal.problem, retry_after=refusal.retry_after)
 
-    def resolve(self, message: LockReply) -> None:
+    def resolve(self, message: Reply) -> None:
         future = self._waiting.get(message.number)
         if future is not None and not future.done():
             future.set_result(message)
@@ -166,13 +162,13 @@ class _Refusal(msgspec.Struct):
     retry_after: float | None
 
 
-async def answer_lock_request(request: LockRequest, ask: AskLock | None) -> LockReply:
-    """The node's end: carries out one lock request of a worker."""
-    if ask is None:
-        raise AssertionError("a worker asked for a lock that its host does not offer")
+async def answer(request: Question, parts: Mapping[str, Ask | None]) -> Reply:
+    """The node's end: answers one question of a worker."""
     try:
-        lock = await ask(request.operation, request.arguments)
+        if (ask := parts[request.part]) is None:
+            raise refuse(501, "not-known-here", f"this node offers no {request.part}")
+        found = await ask(request.operation, request.arguments)
     except Refused as refused:
         value = {"problem": msgspec.to_builtins(refused.problem), "retry_after": refused.retry_after}
-        return LockReply(request.number, False, value)
-    return LockReply(request.number, True, msgspec.to_builtins(lock))
+        return Reply(request.number, False, value)
+    return Reply(request.number, True, found)

@@ -66,6 +66,11 @@ class Rpc:
         finally:
             self._waiting.pop(number, None)
 
+    async def call_here(self, operation: str, arguments: dict[str, Any]) -> Any:
+        """The answer of this node. While the node starts, it waits for the services. Raises Refused."""
+        await self._serving.wait()
+        return await self._operation(operation)(arguments)
+
     async def call_all(
         self, nodes: Iterable[NodeId], operation: str, arguments: dict[str, Any]
     ) -> dict[NodeId, Any]:

@@ -3,6 +3,7 @@
 from node.service import Service
 from node.services.access.service import Access
 from node.services.audit.service import AuditService
+from node.services.cache.service import CacheService
 from node.services.cluster.service import Cluster
 from node.services.enrollment.service import Enrollment
 from node.services.events.service import Events
@@ -18,6 +19,7 @@ SERVICES: tuple[type[Service], ...] = (
     Cluster,
     Events,
     LockService,
+    CacheService,
     Enrollment,
     Access,
     AuditService,

@@ -1,0 +1,79 @@
+"""The last level of the cache: the disks of the nodes of this region.
+
+An ordinary entry lies on one node, chosen by the hash of its name. A durable entry lies on the node that wrote it and
+on two others. It is sought on all nodes, so it is found whichever nodes have joined since.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from gossip.identity import NodeId
+from node.problems import Refused, refuse
+from node.runtime.calls import NoAnswer, Operation
+from node.service import Host
+from node.services.cache.disk import Disk
+from sharding.placement import rank
+
+SIZE = 1 << 30
+"""Bytes on each node for ordinary entries, and as many for durable ones."""
+PATIENCE = 5.0
+"""Seconds for the answer of another node."""
+
+
+class MeshLevel:
+    def __init__(self, host: Host, *, durable: bool) -> None:
+        self._host, self._durable = host, durable
+        self._name = "durable" if durable else "ordinary"
+        self.disk = Disk(host.data / "cache" / f"{self._name}-1.db", SIZE, durable=durable)
+
+    def operations(self) -> dict[str, Operation]:
+        return {f"cache.{self._name}": self._answer}
+
+    async def get(self, names: Sequence[str]) -> dict[str, bytes]:
+        if not self._durable:
+            return await self._read(self._holders(names))
+        found = await self._read({self._host.core.me: names})
+        if len(found) < len(names):
+            found |= await self._read(dict.fromkeys(self._host.core.ownership.live(), names))
+        return found
+
+    async def put(self, entries: Mapping[str, bytes]) -> bool:
+        """Whether any node has stored its part."""
+        writes = (
+            self._ask(node, {"write": {name: entries[name] for name in names}})
+            for node, names in self._holders(entries).items()
+        )
+        return any(answer is not None for answer in await asyncio.gather(*writes))
+
+    def _holders(self, names: Iterable[str]) -> dict[NodeId, list[str]]:
+        core = self._host.core
+        others = core.ownership.live() - core.replicator.sync_schedule.far - {core.me}
+        holders = defaultdict(list)
+        for name in names:
+            chosen = (
+                [core.me, *rank(name, others)[:2]] if self._durable else rank(name, [core.me, *others])[:1]
+            )
+            for node in chosen:
+                holders[node].append(name)
+        return holders
+
+    async def _read(self, wanted: Mapping[NodeId, Sequence[str]]) -> dict[str, bytes]:
+        answers = await asyncio.gather(*(self._ask(node, {"read": names}) for node, names in wanted.items()))
+        return {name: value for answer in answers if answer for name, value in answer.items()}
+
+    async def _ask(self, node: NodeId, arguments: dict[str, Any]) -> Any:
+        try:
+            return await self._host.rpc.call(node, f"cache.{self._name}", arguments, timeout=PATIENCE)
+        except (NoAnswer, Refused):
+            return None
+
+    async def _answer(self, arguments: dict[str, Any]) -> dict[str, bytes]:
+        try:
+            if "read" in arguments:
+                return await asyncio.to_thread(self.disk.read, arguments["read"])
+            await asyncio.to_thread(self.disk.write, arguments["write"])
+        except OSError as error:
+            raise refuse(503, "cache", str(error)) from None
+        return {}

@@ -1,0 +1,82 @@
+"""The cache of real nodes, as plugins use it."""
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from node.app import App
+from node.execution.cache import LARGEST, TenantCache
+from node.services.cache.disk import Disk
+from node.services.cache.entry import Cipher
+from node.services.cache.memory import OVERHEAD, MemoryLevel
+from tests.node.running import local_config, ready, token_of
+
+ENTRIES = {f"key {number}": f"value {number}".encode() for number in range(40)}
+
+
+@pytest.fixture
+async def stack(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncExitStack]:
+    monkeypatch.setattr("node.services.cache.disk.RESERVE", 0)
+    monkeypatch.setattr("node.services.cache.mesh.PATIENCE", 60)
+    async with AsyncExitStack() as made:
+        yield made
+
+
+async def two_nodes(stack: AsyncExitStack, folder: Path) -> list[App]:
+    apps: list[App] = []
+    for name in ("first", "second"):
+        app = App(local_config(folder, name), join=token_of(apps[0]) if apps else None)
+        await app.start()
+        stack.push_async_callback(app.stop, leave=False)
+        apps.append(app)
+    await ready(*apps)
+    return apps
+
+
+def cache_of(app: App, tenant: str = "shop") -> TenantCache:
+    return TenantCache(app.driver.rpc.call_here, tenant)
+
+
+async def test_nodes_share_the_entries_of_a_tenant(stack: AsyncExitStack, tmp_path: Path) -> None:
+    first, second = await two_nodes(stack, tmp_path)
+    await cache_of(first).put("test", {**ENTRIES, "large": bytes(LARGEST + 1)}, ttl=600)
+    await cache_of(first).put("test", {"expired": b"1"}, ttl=-1)
+    await cache_of(first).put("test", {"kept": b"1"}, ttl=600, durable=True)
+    assert await cache_of(second).get("test", [*ENTRIES, "large", "expired"]) == ENTRIES
+    assert await cache_of(second, "other").get("test", list(ENTRIES)) == {}
+    assert await cache_of(second, "other").get("test", ["kept"], durable=True) == {}
+    await first.stop(leave=False)
+    assert await cache_of(second).get("test", ["kept"], durable=True) == {"kept": b"1"}
+
+
+def test_an_entry_cannot_be_read_moved_or_prolonged() -> None:
+    cipher = Cipher(b"key of the mesh", "shop", "token")
+    name = cipher.name("password")
+    sealed, later = (cipher.seal(name, b"bearer", until) for until in (100, 200))
+    assert "password" not in name
+    assert b"bearer" not in sealed
+    assert cipher.open(name, sealed, 99) == b"bearer"
+    assert cipher.open(name, sealed, 101) is None
+    assert cipher.open(name, later[:8] + sealed[8:], 101) is None
+    assert cipher.open(cipher.name("other"), sealed, 99) is None
+    assert cipher.open(name, b"junk", 99) is None
+    assert Cipher(b"another key", "shop", "token").open(name, sealed, 99) is None
+
+
+async def test_the_memory_drops_its_oldest_entries() -> None:
+    memory = MemoryLevel(2 * (OVERHEAD + 1))
+    for name in "abac":
+        await memory.put({name: b"1"})
+    assert list(await memory.get("abc")) == ["a", "c"]
+
+
+def test_the_disk_drops_its_oldest_entries_and_replaces_a_damaged_file(tmp_path: Path) -> None:
+    file = tmp_path / "cache.db"
+    file.write_bytes(b"damage" * 1000)
+    with closing(Disk(file, 500_000, durable=True)) as disk:
+        with pytest.raises(OSError, match="not a database"):
+            disk.read(["0"])
+        disk.write({str(number): bytes(5000) for number in range(200)})
+        assert list(disk.read(["0", "99", "150", "199"])) == ["150", "199"]
