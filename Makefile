@@ -88,7 +88,7 @@ fuzz: $(VENV)/ready
 		$(BIN)/python -m tests.fuzz.guided $$target --seconds $(FUZZ_SECONDS) || exit 1; done
 
 bench: $(VENV)/ready
-	$(BIN)/python -m tests.bench
+	$(BIN)/python -m tests.bench.rates
 
 fmt: $(VENV)/ready
 	$(BIN)/ruff format .

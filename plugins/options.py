@@ -135,6 +135,13 @@ def decode(kind: type[Options], data: Mapping[str, Any]) -> Options:
     return _convert(kind, data, lambda name: name)
 
 
+def converter(kind: type[Options]) -> Callable[[Mapping[str, Any]], Options]:
+    """A faster `decode` for many tables. It may raise msgspec.ValidationError, which explains nothing."""
+    if _secret_paths(kind):
+        return functools.partial(decode, kind)
+    return lambda data: msgspec.convert(data, kind)
+
+
 def secrets(kind: type[msgspec.Struct], data: Mapping[str, Any]) -> list[str]:
     """The names of the secrets that the options use, sorted and unique. The options may be invalid."""
     names: dict[str, None] = {}

@@ -5,6 +5,7 @@ The id names the slot, so any node can route a request without a lookup.
 
 import base64
 import re
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from sharding.slots import MAX_NAME, region_of, shown, slot_in
@@ -30,6 +31,17 @@ class TaskId(NamedTuple):
 
     def __str__(self) -> str:
         return f"{shown(self.slot)}-{self.batch}{self.place:03x}"
+
+
+def ids_in(slot: int, batch: str, places: Iterable[int]) -> list[str]:
+    """The ids of many tasks of one batch."""
+    prefix = f"{shown(slot)}-{batch}"
+    return [f"{prefix}{place:03x}" for place in places]
+
+
+def places_of(ids: Iterable[str]) -> list[int]:
+    """The reverse of `ids_in`."""
+    return [int(text[-3:], 16) for text in ids]
 
 
 def batch_name(digest: bytes) -> str:

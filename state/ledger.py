@@ -392,6 +392,12 @@ class Ledger:
             raise KeyError(index)
         return model.LOST
 
+    def specs_at(self, batch: str, indices: Sequence[int]) -> list[bytes]:
+        """`spec` for many tasks."""
+        if self.batches[batch].parts.keys() == {0} and max(indices) < len(specs := self.specs(batch, 0)):
+            return [specs[index] for index in indices]
+        return [self.spec(batch, index) for index in indices]
+
     def specs(self, batch: str, start: int) -> list[bytes]:
         """The specs of the part that begins at `start`. The last part that was read stays decoded."""
         place = self.batches[batch].parts[start]

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import psutil
 
-from tests.bench import COLLECT, nodes
+from tests.bench.rates import COLLECT, nodes
 
 SETTLE = 8.0
 """Seconds after a round until the nodes are measured: longer than a quiet slot waits for its compaction."""

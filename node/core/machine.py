@@ -14,7 +14,7 @@ from gossip.member import Member, State
 from gossip.versions import OLDEST, PROTOCOL, spoken
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect
-from node.core.protocol.jobs import Job, Report
+from node.core.protocol.jobs import BundleReport, Report
 from node.core.protocol.leases import LeaseToken
 from node.core.protocol.messages import Message
 from node.core.quorum.permit import RunPermits
@@ -106,8 +106,7 @@ class Core:
         self.steward = Steward(
             self.table,
             sharded=sharded,
-            lease_here=self._lease_here,
-            own_credit=self.executor.credit,
+            executor=self.executor,
             keeper=self.leases.keeper,
         )
         self.replication_lag = ReplicationLag(self.replicator)
@@ -292,11 +291,15 @@ class Core:
         self._clock(now, wall_ms)
         self.leases.kept(batch)
 
-    def reported(self, reports: Iterable[Report], now: float, wall_ms: int) -> None:
+    def reported(self, reports: Iterable[Report | BundleReport], now: float, wall_ms: int) -> None:
         """This node's runner reports on its jobs."""
         self._clock(now, wall_ms)
         for report in reports:
-            self.executor.report(report, now)
+            if isinstance(report, Report):
+                self.executor.report(report, now)
+                continue
+            for counts, keys in self.executor.report_bundle(report, now):
+                self.steward.results.succeeded(keys, counts, report.bundle.first.token)
 
     def tick(self, now: float, wall_ms: int) -> None:
         self._clock(now, wall_ms)
@@ -369,9 +372,6 @@ class Core:
 
     def _gone(self, slot: int, batches: list[str]) -> None:
         self.steward.forget(slot, batches)
-
-    def _lease_here(self, jobs: list[Job]) -> None:
-        self.executor.lease(self.me, jobs, self._now)
 
     def flush(self) -> list[Effect]:
         """All effects since the last flush, in order. Call it after each event or small group of events."""

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from node.spec.schedule import instant_name
-from sharding.ids import TaskId, batch_name
+from sharding.ids import batch_name, ids_in
 from sharding.slots import GROUP_LINES, SLOTS, group_digest, slot_in, slot_of, task_digest
 from state import facts as model
 from state.entries import Batch
@@ -56,7 +56,7 @@ def group(
         part = list(specs[start : start + GROUP_LINES])
         digest = task_digest(tenant, name) if name else group_digest(tenant, key, number)
         slot, batch = slot_in(region, slot_of(digest, slots)), batch_name(digest)
-        ids = [str(TaskId(slot, batch, index)) for index in range(len(part))]
+        ids = ids_in(slot, batch, range(len(part)))
         content = hashlib.blake2b(b"\n".join(part), digest_size=12).hexdigest()
         groups.append(Submission(slot=slot, batch=batch, ids=ids, specs=part, content=content, name=name))
     return groups

@@ -12,6 +12,7 @@ delivery never depends on them.
     runner           starts jobs, here or in a worker process, and delivers their reports
     loop             shares the event loop between jobs; interrupts jobs that must stop early
     job              carries out one job; turns exceptions into error codes
+    bundle           runs many small jobs of one shape, without a pipeline for each
     pipeline         runs one shard: source -> transforms -> sinks -> commit
     transforms       sends batches through the transforms of a shard
     sinks            writes to the sinks of a shard and tracks the position of each
@@ -26,5 +27,5 @@ delivery never depends on them.
     roots            the folders in which plugins may read and write
     secrets          looks up secret values and removes them from texts
 
-May import `plugins`, `node.core.protocol`, `node.schema`, `node.problems` and `node.clock`.
+May import `plugins`, `node.core.protocol`, `node.schema`, `node.spec`, `node.problems` and `node.clock`.
 """

@@ -27,7 +27,6 @@ from plugins.api import (
     PositionMoved,
     RecordError,
     Retryable,
-    RunSummary,
     ShardPlan,
 )
 
@@ -56,6 +55,7 @@ class JobRun:
         "control",
         "job",
         "plugins",
+        "succeeded",
     )
 
     def __init__(self, plugins: JobPlugins, host: PluginHost, emit: Callable[[Report], None]) -> None:
@@ -69,6 +69,7 @@ class JobRun:
         timeout = plugins.spec.limits.timeout
         self._deadline = None if timeout is None else self._started + timeout
         self._step = ""
+        self.succeeded = False
 
     async def run(self, task: "asyncio.Task[None] | None" = None) -> None:
         """`task`: the asyncio task that this runs in, if the caller knows it."""
@@ -88,6 +89,7 @@ class JobRun:
             await self._close()
         if self._pipeline is not None:
             fields = {**self._pipeline.progress.final(), **fields}
+        self.succeeded = fields["state"] == "done"
         seconds = self._host.monotonic() - self._started
         job = self.job
         self._report_end(Report(key=job.key, token=job.token, attempt=job.attempt, seconds=seconds, **fields))
@@ -189,22 +191,11 @@ class JobRun:
         return unusable(counts.read, progress.records, counts.drops, least=self.job.least)
 
     async def _publish(self, shards: Sequence[str], records: int) -> None:
-        job = self.job
-        summary = RunSummary(
-            task=job.key.task,
-            run=job.sink_run,
-            generation=job.generation,
-            shards=shards,
-            records=records,
-            complete=job.complete,
-            token=job.token,
-        )
         for index, chosen in enumerate(self.plugins.spec.sink):
             self._step = f"sink {chosen['plugin']}"
             sink = await self.plugins.sink(index)
-            replaces = job.replaces and chosen.get("mode") != "append"
             try:
-                await sink.publish(msgspec.structs.replace(summary, replaces=replaces))
+                await sink.publish(self.plugins.summary(index, shards, records))
             finally:
                 await sink.shutdown()
 
@@ -220,25 +211,10 @@ class JobRun:
 
     def _failed(self, error: BaseException) -> dict[str, Any]:
         step = self._step or (self._pipeline.step if self._pipeline is not None else "")
-        fault = failure(error, step, self.plugins.secret_values)
-        if self._pipeline is not None and fault.code == "dead-letters":
+        fields = failed(error, step, self.plugins, self._host)
+        if self._pipeline is not None and fields["code"] == "dead-letters":
             self._pipeline.progress.keep_open_letters()
-        if not fault.expected:
-            self._host.log(
-                "a job failed unexpectedly",
-                task=self.job.key.task,
-                shard=self.job.key.shard,
-                error=fault.message,
-                where=where(error),
-            )
-        return {
-            "state": "failed",
-            "code": fault.code,
-            "error": fault.message,
-            "retryable": fault.retryable,
-            "after": fault.after,
-            "patience": fault.patience,
-        }
+        return fields
 
     async def _close(self) -> None:
         if self._pipeline is None:
@@ -247,6 +223,27 @@ class JobRun:
             await self._pipeline.close()
         except Exception as error:  # noqa: BLE001 -- committed rows are safe whatever happens here
             self._host.log("a plugin failed to close", task=self.job.key.task, error=type(error).__name__)
+
+
+def failed(error: BaseException, step: str, plugins: JobPlugins, host: PluginHost) -> dict[str, Any]:
+    """The fields of the last report of a job that raised `error`. An unexpected error is also logged."""
+    fault, key = failure(error, step, plugins.secret_values), plugins.key
+    if not fault.expected:
+        host.log(
+            "a job failed unexpectedly",
+            task=key.task,
+            shard=key.shard,
+            error=fault.message,
+            where=where(error),
+        )
+    return {
+        "state": "failed",
+        "code": fault.code,
+        "error": fault.message,
+        "retryable": fault.retryable,
+        "after": fault.after,
+        "patience": fault.patience,
+    }
 
 
 def refusal(job: Job, error: BaseException, secrets: Sequence[str] = ()) -> Report:

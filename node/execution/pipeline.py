@@ -30,17 +30,13 @@ from node.execution.sinks import ShardSinks, same
 from node.execution.transforms import ShardTransforms
 from plugins.api import (
     Batch,
-    CollectContext,
     CollectError,
     Collector,
     Permanent,
     Position,
     PositionMoved,
     Retryable,
-    ShardPlan,
 )
-
-_WHOLE = ShardPlan(key="0")
 
 _ONCE = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
 """For a replay of dead letters: one commit and one report, which lists every letter that was rejected again."""
@@ -166,13 +162,13 @@ class Pipeline:
             self.progress.position = resume
         self._step = self._source_step
         self._collector = collector = await self._plugins.collector()
-        stream = collector.collect(self._context(resume))
+        stream = collector.collect(self._plugins.collect_context(resume))
         try:
             while (batch := await self._next(stream)) is not None:
                 await self._take(batch)
                 del batch  # the next one takes its place in the memory
         finally:
-            await _finish(stream)
+            await finish(stream)
         if self._exhausted:
             self._sinks.ended_at(self._read_to, self.progress.letters)
         await self._keep()
@@ -288,18 +284,6 @@ class Pipeline:
         if not last:
             self.progress.report(now)
 
-    def _context(self, resume: Position) -> CollectContext:
-        records, size = self._plugins.batch_limits()
-        job = self._plugins.job
-        return CollectContext(
-            request=self._plugins.request(),
-            shard=job.plan or _WHOLE,
-            resume=resume,
-            token=job.token,
-            batch_records=records,
-            batch_bytes=size,
-        )
-
     async def _drop_collector(self) -> None:
         collector, self._collector = self._collector, None
         if collector is not None:
@@ -320,7 +304,7 @@ class Pipeline:
             self._control.wake()
 
 
-async def _finish(stream: AsyncIterator[Batch]) -> None:
+async def finish(stream: AsyncIterator[Batch]) -> None:
     """Close the generator, so that it releases its files before its collector shuts down."""
     close = getattr(stream, "aclose", None)
     if close is not None:

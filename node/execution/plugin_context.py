@@ -145,9 +145,9 @@ class Held:
 
 
 class TaskLocks:
-    """The named locks of one task. `holder`: the name that other clients see as the holder."""
+    """The named locks of one task. `holder()`: the name that other clients see as the holder."""
 
-    def __init__(self, ask: AskLock, tenant: str, holder: str) -> None:
+    def __init__(self, ask: AskLock, tenant: str, holder: Callable[[], str]) -> None:
         self._ask, self._tenant, self._holder = ask, tenant, holder
 
     @contextlib.asynccontextmanager
@@ -169,7 +169,7 @@ class TaskLocks:
 
     async def _acquire(self, name: str, ttl: float, wait: float | None) -> Held:
         arguments = {
-            "tenant": self._tenant, "name": name, "holder": self._holder, "ttl": ttl, "key": uuid.uuid4().hex
+            "tenant": self._tenant, "name": name, "holder": self._holder(), "ttl": ttl, "key": uuid.uuid4().hex
         }  # fmt: skip
         end = None if wait is None else boottime() + wait
         while True:
@@ -185,7 +185,7 @@ class TaskLocks:
 
     async def _keep(self, held: Held, name: str, ttl: float) -> None:
         arguments = {
-            "tenant": self._tenant, "name": name, "holder": self._holder, "ttl": ttl, "token": held.number
+            "tenant": self._tenant, "name": name, "holder": self._holder(), "ttl": ttl, "token": held.number
         }  # fmt: skip
         while not held.lost:
             await asyncio.sleep(ttl / 3)

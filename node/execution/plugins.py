@@ -1,7 +1,7 @@
 """Creates and initializes the plugins that a task names, with their options and their context."""
 
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, cast
 
@@ -19,13 +19,17 @@ from node.spec.effective import all_keyed
 from plugins.api import (
     NO_CACHE,
     Budget,
+    CollectContext,
     Collector,
     CollectRequest,
     Metrics,
     Network,
     Permanent,
     PluginContext,
+    Position,
     Program,
+    RunSummary,
+    ShardPlan,
     Sink,
     SinkContext,
     Transform,
@@ -35,6 +39,7 @@ from plugins.options import OptionErrors, resolve
 
 _decode = msgspec.json.Decoder(TaskSpec).decode
 _UNLIMITED = Unlimited()
+_WHOLE = ShardPlan(key="0")
 _SINK_WORDS = frozenset({"plugin", "key", "mode"})
 _WORDS = frozenset({"plugin"})
 _SLICE = 0.5
@@ -98,6 +103,8 @@ class JobPlugins:
     def __init__(self, job: Job, host: PluginHost) -> None:
         self._host = host
         self.job = job
+        self.key = job.key
+        """Named in logs and locks. The members of a bundle share this object, and take turns here."""
         self.secret_values: set[str] = set()
         self.spec = decode(job.spec)
         self.budget: Budget = Gcra(job.rate, host.monotonic) if job.rate else _UNLIMITED
@@ -107,20 +114,28 @@ class JobPlugins:
     async def collector(self) -> Collector:
         if self.job.letters:
             return cast("Collector", ReplaySource(self.job.letters, self.stream))
+        kind, context = self.source_setup()
+        collector: Collector = kind()
+        await collector.initialize(context)
+        return collector
+
+    def source_setup(self) -> tuple[type[Any], PluginContext]:
+        """The class of the source, and what to initialize it with."""
         kind = self._host.registry.collector(self.source)
-        collector = kind()
         options = self._options(kind, self.spec.source, _WORDS, self.source)
-        await collector.initialize(self._context(self.source, options, self.budget))
-        return cast("Collector", collector)
+        return kind, self._context(self.source, options, self.budget)
 
     async def sink(self, index: int) -> Sink:
+        kind, context = self.sink_setup(index)
+        sink: Sink = kind()
+        await sink.initialize(context)
+        return sink
+
+    def sink_setup(self, index: int) -> tuple[type[Any], PluginContext]:
         chosen = self.spec.sink[index]
         name = str(chosen["plugin"])
         kind = self._host.registry.sink(name)
-        sink = kind()
-        options = self._options(kind, chosen, _SINK_WORDS, name)
-        await sink.initialize(self._context(name, options, _UNLIMITED))
-        return cast("Sink", sink)
+        return kind, self._context(name, self._options(kind, chosen, _SINK_WORDS, name), _UNLIMITED)
 
     async def transform(self, index: int) -> Transform:
         chosen = self.spec.transform[index]
@@ -166,6 +181,31 @@ class JobPlugins:
             since=None if job.since is None else msgspec.structs.replace(job.since, keyed=keyed),
             hints=job.hints,
             notes=job.notes,
+        )
+
+    def collect_context(self, resume: Position) -> CollectContext:
+        records, size = self.batch_limits()
+        return CollectContext(
+            request=self.request(),
+            shard=self.job.plan or _WHOLE,
+            resume=resume,
+            token=self.job.token,
+            batch_records=records,
+            batch_bytes=size,
+        )
+
+    def summary(self, index: int, shards: Sequence[str], records: int) -> RunSummary:
+        """The run, as this sink is to publish it."""
+        job = self.job
+        return RunSummary(
+            task=job.key.task,
+            run=job.sink_run,
+            generation=job.generation,
+            shards=shards,
+            records=records,
+            complete=job.complete,
+            replaces=job.replaces and self.spec.sink[index].get("mode") != "append",
+            token=job.token,
         )
 
     def sink_context(self, index: int, *, shard: str | None = None) -> SinkContext:
@@ -223,16 +263,16 @@ class JobPlugins:
             log=functools.partial(self._log, plugin),
             http=host.http,
             network=host.network,
-            locks=None if host.locks is None else TaskLocks(host.locks, self.job.tenant, self._holder()),
+            locks=None if host.locks is None else TaskLocks(host.locks, self.job.tenant, self._holder),
             cache=NO_CACHE if host.ask is None else TenantCache(host.ask, self.job.tenant),
             programs=host.programs,
         )
 
     def _holder(self) -> str:
-        key = self.job.key
+        key = self.key
         return f"task {key.task}" + (f" shard {key.shard}" if key.shard else "")
 
     def _log(self, plugin: str, event: str, **fields: Any) -> None:
         if self.secret_values:
             event, fields = scrub_record(event, self.secret_values), scrub_record(fields, self.secret_values)
-        self._host.log(event, plugin=plugin, task=self.job.key.task, **fields)
+        self._host.log(event, plugin=plugin, task=self.key.task, **fields)

@@ -2,22 +2,24 @@
 
 The caller limits how many jobs run at once. The runner starts each job as soon as the event loop is free.
 
-Measured: a `solo` job from `bench` into `discard` costs 30 us of CPU, so one core runs 33,000 a second.
-Thousands of them block the loop for at most 8 ms at a time (Python 3.11, uvloop: `python -m
-tests.node.execution.measure_solo`).
+The members of a bundle run one after the other, so none of them may wait. A bundle therefore stays together only if a
+job with the same plugins has succeeded here without waiting. If a member waits all the same, or is not ordinary
+(`bundle`), the bundle is dissolved: that member and all later ones become jobs of their own.
 """
 
 import asyncio
+import contextlib
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 import msgspec
 
-from node.core.protocol.jobs import Job, JobKey, Report
+from node.core.protocol.jobs import Bundle, BundleReport, Job, JobKey, Report
+from node.execution.bundle import BundleRun, is_simple
 from node.execution.job import GRACE, JobRun, refusal
-from node.execution.loop import JobLoop, StopReason, Turn
+from node.execution.loop import Control, JobLoop, StopReason, Turn
 from node.execution.plugin_context import Ask, AskLock, Tally
 from node.execution.plugins import Cadence, JobPlugins, PluginHost, Registry
 from node.execution.roots import FolderRoots
@@ -41,14 +43,16 @@ class _Entry:
     """A job that has not sent its last report yet.
 
     `job_run`: set while the job runs on this event loop. `pooled`: the job runs in a worker process.
+    `control`: interrupts it on this event loop.
     `successor`: the same job under a newer token; it starts when this one has ended.
     """
 
-    __slots__ = ("job", "job_run", "pooled", "stop_reason", "successor")
+    __slots__ = ("control", "job", "job_run", "pooled", "stop_reason", "successor")
 
     def __init__(self, job: Job) -> None:
         self.job = job
         self.job_run: JobRun | None = None
+        self.control: Control | None = None
         self.pooled = False
         self.successor: Job | None = None
         self.stop_reason: StopReason | None = None
@@ -71,7 +75,7 @@ class Runner:
         roots: FolderRoots,
         secrets: Secrets,
         network: NetworkRules,
-        on_report: Callable[[Report], None],
+        on_report: Callable[[Report | BundleReport], None],
         log: Callable[..., None],
         workers: int | None = None,
         worker_memory: int | None = None,
@@ -88,6 +92,9 @@ class Runner:
         self._web = Web(network)
         self._tally = Tally()
         self._entries: dict[JobKey, _Entry] = {}
+        self._bundles: list[BundleRun] = []
+        self._prompt: set[tuple[str, ...]] = set()
+        """Sources and sinks that have run a job together without waiting."""
         self._ended: asyncio.Event | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
@@ -107,7 +114,7 @@ class Runner:
             programs=programs or {},
             cadence=cadence,
         )
-        self._loop: JobLoop[_Entry] = JobLoop(self._run, self._host.turn)
+        self._loop: JobLoop[_Entry | BundleRun] = JobLoop(self._run, self._host.turn)
         setup = Setup(
             registry=worker_registry,
             roots={name: str(folder) for name, folder in roots.folders().items()},
@@ -138,7 +145,7 @@ class Runner:
         """
         if self._closed:
             return
-        entry = self._entries.get(job.key)
+        entry = self._entry(job.key)
         if entry is None:
             self._accept(job)
         elif job.token > (entry.successor or entry.job).token:
@@ -146,6 +153,13 @@ class Runner:
             self._request_stop(entry, StopReason.DRAIN)
 
     def submit_many(self, jobs: Iterable[Job]) -> None:
+        """Start the jobs. A bundle also gets `BundleReport`s. None of its members may run here already."""
+        if isinstance(jobs, Bundle) and not self._closed:
+            if (run := self._together(jobs)) is not None:
+                self._bundles.append(run)
+                self._loop.add(run)
+                return
+            self._on_report(BundleReport(jobs, [], 0.0, last=True))
         for job in jobs:
             self.submit(job)
 
@@ -155,7 +169,7 @@ class Runner:
         `drain`: commit what was written before stopping. A job that waits for its source or its rate limit
         stops at once.
         """
-        entry = self._entries.get(key)
+        entry = self._entry(key)
         if entry is not None:
             entry.successor = None
             self._request_stop(entry, StopReason.DRAIN if drain else StopReason.STOP)
@@ -173,10 +187,10 @@ class Runner:
 
     def running(self) -> tuple[JobKey, ...]:
         """The jobs that have not sent their last report yet."""
-        return tuple(self._entries)
+        return (*self._entries, *(key for run in self._bundles for key in run.waiting))
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return len(self.running())
 
     def metrics(self) -> dict[str, dict[str, int]]:
         """The counters of all plugins since the start: plugin -> name -> sum."""
@@ -193,6 +207,8 @@ class Runner:
     async def close(self) -> None:
         """Drain all jobs for at most `CLOSING` seconds, then stop the workers. Later jobs are ignored."""
         self._closed = True
+        for run in list(self._bundles):
+            self._dissolve(run)
         for key in list(self._entries):
             self.stop_job(key, drain=True)
         if self._entries:
@@ -214,7 +230,19 @@ class Runner:
         entry = self._entries[job.key] = _Entry(job)
         self._loop.add(entry)
 
-    async def _run(self, entry: _Entry, task: "asyncio.Task[None]") -> None:
+    def _entry(self, key: JobKey) -> _Entry | None:
+        """A member of a bundle becomes a job of its own now."""
+        for run in list(self._bundles):
+            if key == run.current:
+                self._dissolve(run)
+            elif run.waiting.pop(key, None) is not None:
+                self._accept(run.bundle.job(key))
+        return self._entries.get(key)
+
+    def _run(self, item: _Entry | BundleRun, task: "asyncio.Task[None]") -> Awaitable[None]:
+        return self._run_job(item, task) if isinstance(item, _Entry) else self._run_bundle(item, task)
+
+    async def _run_job(self, entry: _Entry, task: "asyncio.Task[None]") -> None:
         job = entry.job
         if entry.stop_reason is not None:
             stopped = Report(key=job.key, state="stopped", token=job.token, position=job.resume)
@@ -232,7 +260,68 @@ class Runner:
             self._on_job_report(refusal(job, error))
             return
         if entry.job_run is not None:
-            await entry.job_run.run(task)
+            entry.control = entry.job_run.control
+            await self._run_here(entry.job_run, task)
+
+    async def _run_here(self, job_run: JobRun, task: "asyncio.Task[None]") -> None:
+        """Run the job, and find out whether its plugins wait."""
+        names = _names(job_run.plugins)
+        if names in self._prompt or job_run.job.key.kind != "solo" or job_run.job.resume is not None:
+            await job_run.run(task)
+            return
+        waited = asyncio.Event()
+        asyncio.get_running_loop().call_soon(waited.set)
+        await job_run.run(task)
+        if job_run.succeeded and not waited.is_set() and not job_run.job.letters:
+            self._prompt.add(names)
+
+    def _together(self, bundle: Bundle) -> BundleRun | None:
+        """None if the members must run one by one."""
+        with contextlib.suppress(Exception):  # each job reports the error
+            plugins = JobPlugins(bundle.first, self._host)
+            if _names(plugins) in self._prompt and is_simple(plugins, self._host):
+                return BundleRun(bundle, plugins, self._host)
+        return None
+
+    async def _run_bundle(self, run: BundleRun, task: "asyncio.Task[None]") -> None:
+        """Report after each turn: the core must know what has succeeded before it hears of a cancel."""
+        run.control.begin(task)
+        while run.waiting:
+            watch = asyncio.get_running_loop().call_soon(self._waits, run)
+            last = await run.take_turn(self._accept)
+            watch.cancel()
+            if run.current is not None:
+                self._dissolve(run)
+                self._left_bundle(self._entries[run.current], last)
+            elif run.waiting:
+                self._on_report(run.report(last=False))
+                await self._host.turn.pass_on()
+        self._dissolve(run)
+
+    def _waits(self, run: BundleRun) -> None:
+        self._prompt.discard(_names(run.plugins))
+        self._dissolve(run)
+
+    def _dissolve(self, run: BundleRun) -> None:
+        """End the bundle. A member that waits for its source is interrupted, and starts again."""
+        if run not in self._bundles:
+            return
+        self._bundles.remove(run)
+        if run.current is not None:
+            entry = self._entries[run.current] = _Entry(run.bundle.job(run.current))
+            entry.control = run.control
+            run.control.request_stop(StopReason.DRAIN)
+        for key in run.waiting:
+            self._accept(run.bundle.job(key))
+        run.waiting.clear()
+        self._on_report(run.report(last=True))
+
+    def _left_bundle(self, entry: _Entry, last: Report | None) -> None:
+        entry.control = None
+        if last is None:
+            self._loop.add(entry)
+        else:
+            self._on_job_report(last)
 
     def _is_inline(self, plugins: JobPlugins) -> bool:
         """Whether all plugins of the job may run on this event loop."""
@@ -248,8 +337,8 @@ class Runner:
 
     def _request_stop(self, entry: _Entry, reason: StopReason) -> None:
         entry.stop_reason = reason
-        if entry.job_run is not None:
-            entry.job_run.control.request_stop(reason)
+        if entry.control is not None:
+            entry.control.request_stop(reason)
         elif entry.pooled:
             self._pool.stop(entry.job.key, drain=reason is StopReason.DRAIN)
 
@@ -273,6 +362,10 @@ class Runner:
                 entry.job_run.tick(now)
         self._pool.tick(loop.time())
         self._timer = loop.call_later(TICK, self._tick)
+
+
+def _names(plugins: JobPlugins) -> tuple[str, ...]:
+    return (plugins.source, *[str(sink["plugin"]) for sink in plugins.spec.sink])
 
 
 def _inline(plugin: type[Any]) -> bool:

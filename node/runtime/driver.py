@@ -13,7 +13,7 @@ from node.clock import boottime, wall_ms
 from node.core.machine import Core
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, Keep, Notice, Rate, Run, Stop
-from node.core.protocol.jobs import Job, JobKey, Report
+from node.core.protocol.jobs import BundleReport, Job, JobKey, Report
 from node.core.protocol.messages import BadMessage, Message, UnknownKind
 from node.runtime.calls import Rpc
 from node.runtime.compaction import Compactor, Pace
@@ -68,7 +68,7 @@ class CoreDriver:
         self._jobs: Jobs
         self._loop: asyncio.AbstractEventLoop
         self._waiters: dict[int, asyncio.Future[int]] = {}
-        self._reports: list[Report] = []
+        self._reports: list[Report | BundleReport] = []
         self._scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
@@ -157,7 +157,7 @@ class CoreDriver:
         self.core.members(members, boottime(), wall_ms())
         self.flush_soon()
 
-    def reported(self, report: Report) -> None:
+    def reported(self, report: Report | BundleReport) -> None:
         self._reports.append(report)
         self.flush_soon()
 

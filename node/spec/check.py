@@ -8,7 +8,7 @@ every error.
 import re
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType, UnionType
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
@@ -19,6 +19,7 @@ from node.spec.model import SpecContext
 from node.spec.plugins import PluginChecker, split_path
 from node.spec.problems import InvalidSpec, Problems, escape, kind, shown
 from node.spec.rules import check_rules, require_section
+from node.spec.shape import Shape
 from node.spec.sinks import split_sinks
 from node.spec.units import with_numbers
 from plugins.files.sink import SUFFIXES
@@ -34,7 +35,7 @@ _AT = re.compile(r" - at `\$?(?P<path>[^`]*)`$")
 _STEP = re.compile(r"\.(?P<key>[^.\[]+)|\[(?P<index>\d+|\.\.\.)\]")
 
 
-class Checked(NamedTuple):
+class Checked(msgspec.Struct, frozen=True):
     """A task that passed. `data`: its canonical spec, which `TaskSpec` decodes. Equal tasks have equal bytes."""
 
     data: bytes
@@ -49,9 +50,26 @@ class SpecChecker:
     def __init__(self, registry: Registry, context: SpecContext) -> None:
         self._plugins = PluginChecker(registry, context)
         self._context = context
+        self._before: tuple[Shape, TaskSpec] | None = None
 
     def check_line(self, line: bytes) -> Checked:
-        """Check a task given as JSON text. Raises InvalidSpec."""
+        """Check a task given as JSON text. Raises InvalidSpec.
+
+        If it has the shape of the line before, only the options of its source are checked. Paths and secrets always
+        need the full check.
+        """
+        if self._before is not None and (found := self._before[0].source_of(line)) is not None:
+            spec = msgspec.structs.replace(self._before[1], source=found[0])
+            data = _ENCODER.encode(spec)
+            if len(data) <= MAX_BYTES and b'"secret"' not in data and "path" not in spec.source:
+                return Checked(data, spec.tenant, spec.name, spec)
+        checked = self._check_text(line)
+        collector = self._plugins.registry.collector(checked.spec.source["plugin"])
+        shared = checked.name is None and not hasattr(collector, "paths") and b'"secret"' not in checked.data
+        self._before = (Shape(line, collector), checked.spec) if shared else None
+        return checked
+
+    def _check_text(self, line: bytes) -> Checked:
         try:
             value = parse_json(line)
         except ValueError as error:

@@ -1,6 +1,6 @@
 """Applies later changes to a task, and derives where a run starts and which ranges it collects."""
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -25,16 +25,39 @@ class Brief(msgspec.Struct):
     limits: Limits | None = None
     mode: str = "full"
     placement: dict[str, Any] | None = None
-    expect: Expect = msgspec.field(default_factory=Expect)
+    expect: Expect = Expect()
+    transform: tuple[dict[str, Any], ...] = ()
 
-    @property
-    def kind(self) -> tuple[int, str, tuple[str, ...]]:
-        """Tasks of the same kind can be queued together: equal priority and plugins."""
-        return (self.priority, self.source.plugin, tuple(sink.plugin for sink in self.sink))
+
+class Kind(NamedTuple):
+    """Tasks of the same kind can be queued together."""
+
+    priority: int
+    source: str
+    sinks: tuple[str, ...]
+    transforms: tuple[str, ...]
 
 
 decode_brief = msgspec.json.Decoder(Brief).decode
 decode_spec = msgspec.json.Decoder(TaskSpec).decode
+
+
+def bulk_kind(specs: list[bytes]) -> Kind | None:
+    """The kind of all these tasks. None if they differ, or if a steward must look after one of them by itself."""
+    briefs, text = [decode_brief(raw) for raw in specs], b"".join(specs)
+    if not briefs or briefs.count(brief := briefs[0]) < len(briefs):
+        return None
+    plain = (
+        brief.schedule is None
+        and brief.mode == "full"
+        and brief.placement is None
+        and brief.expect.records is None
+        and b'"secret"' not in text
+        and b'"on_partition"' not in text  # the default is left out of the spec
+    )
+    sinks = tuple(sink.plugin for sink in brief.sink)
+    transforms = tuple(str(step.get("plugin")) for step in brief.transform)
+    return Kind(brief.priority, brief.source.plugin, sinks, transforms) if plain else None
 
 
 def check(fact: Fact) -> None:

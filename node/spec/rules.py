@@ -15,6 +15,7 @@ from node.spec.schedule import check_schedule, zone
 from plugins import ordering
 
 T = TypeVar("T")
+_DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(TaskSpec)}
 
 PAUSE_NEEDS = 3
 """Replicas that `on_partition = "pause"` needs. With two, no side of a partition has a majority."""
@@ -56,9 +57,9 @@ def _check_voters(spec: TaskSpec, context: SpecContext, problems: Problems) -> N
 
 def drop_defaults(spec: TaskSpec) -> None:
     """Let sections that contain only defaults be the default, so that equal tasks have equal bytes."""
-    for field in msgspec.structs.fields(TaskSpec):
-        if getattr(spec, field.name) == field.default:
-            setattr(spec, field.name, field.default)
+    for name, default in _DEFAULTS.items():
+        if getattr(spec, name) == default:
+            setattr(spec, name, default)
 
 
 def _check_schedule(spec: TaskSpec, problems: Problems) -> None:

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from node.cli.bench_tasks import line
 from node.client.client import Client
 from node.schema import BatchAnswer, Shard
-from tests.bench import table
+from tests.bench.rates import table
 from tests.scenarios.load import lay
 from tests.scenarios.mesh import Mesh, Node, Place, shards, submit, until
 

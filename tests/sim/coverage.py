@@ -46,7 +46,7 @@ REQUIRED = (
     "error answered without its secret", "list of one tenant", "task that pauses",
     "job waited for its slot's lease", "job stopped before its lease ended",
     "burst of small tasks", "leased in bulk", "bulk lease taken back on death", "task left its bulk",
-    "outcomes of a batch",
+    "outcomes of a batch", "succeeded in a bundle", "left its bundle",
 )  # fmt: skip
 """None of these is at zero over many seeds."""
 ENOUGH = 100
@@ -261,7 +261,15 @@ def _of_bulk(hits: Hits) -> list[Change]:
     def take_outcomes(self: BulkGroup, at_ms: int) -> None:
         hits["outcomes of a batch"] += bool(self.outcomes)
 
+    def succeeded(self: Results, keys: list[Any], counts: Any, token: Any) -> None:
+        hits["succeeded in a bundle"] += len(keys)
+
+    def unbundle(self: Executor, bundle: Any, keys: Any = None) -> None:
+        hits["left its bundle"] += len(keys or self._bundles[bundle].members)
+
     return [
+        _counted(Results, "succeeded", succeeded),
+        _counted(Executor, "_unbundle", unbundle),
         around(BulkGroup, "take", take),
         around(BulkGroup, "give_up", give_up),
         _counted(BulkGroup, "give_back", give_back),

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from node.core.protocol.jobs import Counts, Job, JobKey, Report
+from node.core.protocol.jobs import Bundle, BundleReport, Counts, Job, JobKey, Jobs, Report
 from plugins.api import ShardPlan
 from sharding.ownership import Token
 from tests.sim import secrecy
@@ -121,7 +121,7 @@ class ModelRunner:
         clock: Clock,
         sink: ModelSink,
         rng: random.Random,
-        report: Callable[[Report], None],
+        report: Callable[[Report | BundleReport], None],
         later: Callable[..., None],
     ) -> None:
         self.clock, self.sink, self.rng, self.report, self.later = clock, sink, rng, report, later
@@ -130,6 +130,13 @@ class ModelRunner:
         self.stopping: dict[JobKey, bool] = {}
         self.counts: dict[JobKey, Counts] = {}
         self.opened: dict[JobKey, int | None] = {}
+        self.bundled: dict[JobKey, Bundle] = {}
+
+    def run_all(self, jobs: Jobs) -> None:
+        if isinstance(jobs, Bundle):
+            self.bundled.update(dict.fromkeys(jobs.specs, jobs))
+        for job in jobs:
+            self.run(job)
 
     def run(self, job: Job) -> None:
         assert job.key not in self.jobs, f"{job.key} is given to the runner twice"
@@ -222,6 +229,7 @@ class ModelRunner:
         elif job.key in self.stopping:
             self._end(job, "stopped", position=to)
         else:
+            self._leave_bundle(job.key)
             self.report(self._report(job, "progress", position=to, high=to - 1 if to > start else None))
             self._step(job, to)
 
@@ -245,4 +253,17 @@ class ModelRunner:
         report = self._report(job, state, **fields)
         for table in (self.jobs, self.specs, self.stopping, self.counts, self.opened):
             table.pop(job.key, None)
-        self.report(report)
+        if job.key in self.bundled and state == "done" and not report.held:
+            bundle = self.bundled.pop(job.key)
+            last = bundle not in self.bundled.values()
+            self.report(BundleReport(bundle, [(report.counts, [job.key])], report.seconds, last))
+        else:
+            self._leave_bundle(job.key)
+            self.report(report)
+
+    def _leave_bundle(self, key: JobKey) -> None:
+        """A member that is not ordinary dissolves its bundle."""
+        bundle = self.bundled.pop(key, None)
+        if bundle is not None:
+            self.bundled = {member: other for member, other in self.bundled.items() if other is not bundle}
+            self.report(BundleReport(bundle, [], 0.0, last=True))

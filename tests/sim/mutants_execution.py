@@ -6,6 +6,7 @@ from typing import Any
 
 from gossip.member import State
 from node.core import user_facts
+from node.core.protocol.jobs import BundleReport, Counts
 from node.core.scheduling import state as table
 from node.core.scheduling import steward as handing
 from node.core.scheduling.executor import Executor
@@ -169,6 +170,20 @@ def bulk_leases_vanish_with_their_node() -> list[Change]:
         return len(lost)
 
     return [(BulkGroup, "give_up", give_up)]
+
+
+@planted
+def a_dissolved_bundle_has_succeeded() -> list[Change]:
+    """The last report of a bundle counts for all its members."""
+
+    def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
+        def report_bundle(self: Executor, report: BundleReport, now: float) -> Any:
+            rest = [(Counts(), list(report.bundle.specs))] if report.last else []
+            return real(self, report, now) + rest
+
+        return report_bundle
+
+    return [around(Executor, "report_bundle", wrap)]
 
 
 @planted

@@ -19,7 +19,7 @@ from gossip.versions import PROTOCOL
 from node.core.machine import Core, CoreConfig
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, Keep, Run, Stop
-from node.core.protocol.jobs import JobKey, Report
+from node.core.protocol.jobs import BundleReport, JobKey, Report
 from node.core.protocol.messages import NodeFacts
 from node.core.user_facts import FactOf
 from node.security.keys import boot_floor
@@ -313,8 +313,9 @@ class SimNode:
         for peer in sorted(self.core.ownership.live() - {self.name}):
             self.send(peer, facts)
 
-    def _reported(self, report: Report) -> None:
-        self._watcher.reported(self, report.key)
+    def _reported(self, report: Report | BundleReport) -> None:
+        if isinstance(report, Report):
+            self._watcher.reported(self, report.key)
         self.core.reported([report], self.now, self.wall)
         self.flush()
 
@@ -345,8 +346,7 @@ class SimNode:
             case SendBase(to, slot):
                 self.compactor.offer(to, slot)
             case Run(jobs):
-                for job in jobs:
-                    self.runner.run(job)
+                self.runner.run_all(jobs)
             case Stop(key, drain):
                 self.runner.stop(key, drain=drain)
             case Keep(batch, items):

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from gossip.identity import NodeId
 from gossip.member import LIVE, RANK, Member, State
-from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.jobs import Job, JobKey, Jobs
 from sharding.ids import TaskId, parse
 from sharding.ownership import NO_TOKEN, Token
 from state import facts as model
@@ -56,7 +56,7 @@ class Watch:
             self._handed.update((node.name, node.life, slot) for slot in slots if slot not in mine)
             taken(slots)
 
-        def leased(to: NodeId, jobs: list[Job]) -> None:
+        def leased(to: NodeId, jobs: Jobs) -> None:
             self._leases(node, jobs)
             lease(to, jobs)
 
@@ -85,7 +85,7 @@ class Watch:
             own = subject.swim.members[subject.name].incarnation
             assert member.incarnation <= own, f"I14: {node.name} has raised the incarnation of {member.id}"
 
-    def _leases(self, steward: SimNode, jobs: list[Job]) -> None:
+    def _leases(self, steward: SimNode, jobs: Jobs) -> None:
         """What a steward leases, against what its own ledger says at that moment."""
         for job in jobs:
             task, owner = parse(job.key.task), self.world.workload.owners[job.key.task]

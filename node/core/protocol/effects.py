@@ -5,14 +5,14 @@
 
 import msgspec
 
-from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.jobs import JobKey, Jobs
 from state.replication.messages import Append, Resend, Send, SendBase, Settled
 
 
 class Run(msgspec.Struct, frozen=True):
     """Give these jobs to the runner."""
 
-    jobs: list[Job]
+    jobs: Jobs
 
 
 class Stop(msgspec.Struct, frozen=True):

@@ -4,6 +4,7 @@ A job is one step of a run: plan it, run one shard, or publish it. One "solo" jo
 single shard. Jobs and reports are plain data, because they travel between nodes and to worker processes.
 """
 
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -85,6 +86,26 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         from that run's positions.
         """
         return self.origin or self.key.run
+
+
+class Bundle(msgspec.Struct, frozen=True, eq=False):
+    """Solo jobs of one batch that differ only in key and spec. None has limits or secrets.
+
+    A bundle means the same as the list of its jobs, but a `Job` is made only for a member that needs one. A steward
+    leases bundles to its own node alone.
+    """
+
+    first: Job
+    specs: dict[JobKey, bytes]
+
+    def job(self, key: JobKey) -> Job:
+        return msgspec.structs.replace(self.first, key=key, spec=self.specs[key])
+
+    def __iter__(self) -> Iterator[Job]:
+        return map(self.job, self.specs)
+
+
+Jobs = list[Job] | Bundle
 
 
 def unusable(read: int, written: int, drops: Drops, *, least: int) -> str:
@@ -184,3 +205,14 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     patience: float | None = None
     reached: Any = None
     notes: dict[str, Any] = {}
+
+
+class BundleReport(msgspec.Struct, frozen=True):
+    """What a runner tells of a bundle. `done`: members that have succeeded, by their counts. `seconds`: how long they
+    took together. `last`: all other members are jobs of their own now, and send their own reports.
+    """
+
+    bundle: Bundle
+    done: list[tuple[Counts, list[JobKey]]]
+    seconds: float
+    last: bool

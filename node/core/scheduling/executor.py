@@ -8,11 +8,14 @@ Credit. Each steward is told how many more jobs this node would take. `concurren
 a shard. Solo jobs may be tiny, so the node takes as many as it can do in `AHEAD` seconds, judging by their recent mean
 duration. That keeps it busy, and a pause still acts quickly. Jobs that publish count with them as short jobs. So a
 result is published even while long jobs that wait for their rate limits take all other places.
+
+Bundles. The members of a bundle share one lease. A member gets a lease of its own as soon as anything concerns it
+alone, so all rules above hold for it too.
 """
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 import msgspec
@@ -20,13 +23,15 @@ import msgspec
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, Rate, Run, Stop
-from node.core.protocol.jobs import Job, JobKey, Report
+from node.core.protocol.jobs import Bundle, BundleReport, Counts, Job, JobKey, Jobs, Report
 from node.core.quorum.permit import RunPermits
 from state.replication.messages import Send
 
 AHEAD = 0.1
 """Seconds of work that is leased ahead. Longer needs fewer messages, but pause and priority act later."""
 MAX_SHORT = 2000
+QUICK = 0.0005
+"""Seconds. If solo jobs take less, a steward gains nothing by sending them to another node."""
 SHORT = ("solo", "publish")
 """The kinds of jobs that need credit for short jobs."""
 REPEAT = 1.0
@@ -64,6 +69,13 @@ class _Lease:
         return report if told else msgspec.structs.replace(report, position=None)
 
 
+class _BundleLease(NamedTuple):
+    """`members`: those that have not ended and have no lease of their own."""
+
+    members: set[JobKey]
+    at: float
+
+
 class Credit(NamedTuple):
     short: int
     long: int
@@ -87,6 +99,7 @@ class Executor:
         self._steward_of = steward_of
         self._leases: dict[JobKey, _Lease] = {}
         self._final: dict[JobKey, tuple[Report, NodeId, float]] = {}
+        self._bundles: dict[Bundle, _BundleLease] = {}
         self._short = 0
         self._mean = AHEAD / concurrency
         self._outbox: dict[NodeId, list[Report]] = {}
@@ -98,24 +111,30 @@ class Executor:
 
     @property
     def running(self) -> int:
-        return len(self._leases)
+        return len(self._leases) + sum([len(held.members) for held in self._bundles.values()])
+
+    def free_soon(self) -> bool:
+        """Whether bundles of quick jobs run here, so that their credit is back within moments."""
+        return bool(self._bundles) and self._mean < QUICK
 
     @property
     def busy(self) -> int:
         """Number of jobs that run, or whose final report is not confirmed yet."""
-        return len(self._leases) + len(self._final)
+        return self.running + len(self._final)
 
     def credit(self) -> Credit:
         """How many more jobs this node would take now."""
         if self.paused:
             return Credit(0, 0)
         depth = min(MAX_SHORT, max(self.concurrency, int(self.concurrency * AHEAD / max(self._mean, 1e-6))))
-        long = len(self._leases) - self._short
+        long = self.running - self._short
         return Credit(max(0, depth - self._short), max(0, self.concurrency - long))
 
-    def lease(self, owner: NodeId, jobs: list[Job], now: float) -> None:
+    def lease(self, owner: NodeId, jobs: Jobs, now: float) -> None:
+        if isinstance(jobs, Bundle) and self._lease_bundle(jobs, now):
+            return
         for job in jobs:
-            held = self._leases.get(job.key)
+            held = self._held(job.key)
             if held is not None:
                 if job.token >= held.token:
                     held.renewed(job, owner)
@@ -134,6 +153,35 @@ class Executor:
             else:
                 self._run.append(job)
         self._begin()
+
+    def _lease_bundle(self, bundle: Bundle, now: float) -> bool:
+        """Take the bundle as a whole. False if a member is known here already."""
+        members = set(bundle.specs)
+        known = (self._leases.keys(), self._final.keys(), *(held.members for held in self._bundles.values()))
+        if not all(keys.isdisjoint(members) for keys in known):
+            return False
+        self._bundles[bundle] = _BundleLease(members, now)
+        self._short += len(members)
+        self._start()  # what was leased before goes first
+        self._effects.append(Run(bundle))
+        return True
+
+    def _held(self, key: JobKey) -> _Lease | None:
+        """The lease of a job. A member of a bundle gets its own now."""
+        for bundle, held in self._bundles.items():
+            if key in held.members:
+                self._unbundle(bundle, [key])
+                break
+        return self._leases.get(key)
+
+    def _unbundle(self, bundle: Bundle, keys: Iterable[JobKey] | None = None) -> None:
+        """Give these members leases of their own. None: all members."""
+        held = self._bundles[bundle]
+        for key in sorted(held.members) if keys is None else keys:
+            held.members.remove(key)
+            self._leases[key] = _Lease(bundle.job(key), self.me, held.at)
+        if not held.members:
+            del self._bundles[bundle]
 
     def pace(self, rates: list[tuple[JobKey, float]], token: tuple[int, str, int]) -> None:
         """The steward has changed the rates of these jobs. Has no effect on a job that began without a rate, or has
@@ -163,7 +211,7 @@ class Executor:
 
     def revoke(self, keys: list[JobKey], token: tuple[int, str, int], *, drain: bool) -> None:
         for key in keys:
-            held = self._leases.get(key)
+            held = self._held(key)
             if held is not None and held.token <= tuple(token) and not held.stopping:
                 self._stop(key, held, drain=drain)
 
@@ -180,7 +228,7 @@ class Executor:
 
     def report(self, report: Report, now: float) -> None:
         """The runner reports on a job."""
-        held = self._leases.get(report.key)
+        held = self._held(report.key)
         if held is None:
             return
         if (report.token, report.attempt) != (held.token, held.job.attempt):
@@ -191,9 +239,30 @@ class Executor:
             self.gate.remove(report.key)
             self._short -= report.key.kind in SHORT
             if report.key.kind == "solo":
-                self._mean += 0.05 * (max(report.seconds, 1e-6) - self._mean)
+                self._took(report.seconds)
             self._final[report.key] = (report, held.owner, now + REPEAT)
         self._queue_report(held.owner, report)
+
+    def report_bundle(self, report: BundleReport, now: float) -> list[tuple[Counts, list[JobKey]]]:
+        """The runner reports on a bundle. Returns the successes that this node's steward must record at once."""
+        bundle, found = report.bundle, []
+        members = self._bundles[bundle].members if bundle in self._bundles else set()
+        for counts, keys in report.done:
+            for key in [key for key in keys if key not in members]:
+                self.report(Report(key=key, state="done", token=bundle.first.token, counts=counts), now)
+            if together := [key for key in keys if key in members]:
+                members.difference_update(together)
+                self._short -= len(together)
+                found.append((counts, together))
+        if count := sum(len(keys) for _, keys in report.done):
+            self._took(report.seconds / count, count)
+        if report.last and bundle in self._bundles:
+            self._unbundle(bundle)
+        return found
+
+    def _took(self, seconds: float, jobs: int = 1) -> None:
+        """So many solo jobs took so long each."""
+        self._mean += (1 - 0.95**jobs) * (max(seconds, 1e-6) - self._mean)
 
     def acknowledged(self, keys: list[JobKey]) -> None:
         for key in keys:
@@ -206,6 +275,8 @@ class Executor:
             self.drain()
 
     def drain(self) -> None:
+        for bundle in list(self._bundles):
+            self._unbundle(bundle)
         for key, held in list(self._leases.items()):
             if not held.stopping:
                 self._stop(key, held, drain=True)
@@ -242,6 +313,9 @@ class Executor:
 
         If a job's slot has a new steward that has not leased the job yet, both are told.
         """
+        for bundle, shared in list(self._bundles.items()):
+            if now - shared.at > HOLDING_INTERVAL / 2:
+                self._unbundle(bundle)
         keys: dict[NodeId, list[JobKey]] = {peer: [] for peer in sorted(self._peers)}
         for key, held in self._leases.items():
             if now - held.at > HOLDING_INTERVAL / 2:
@@ -254,11 +328,14 @@ class Executor:
     def _queue_report(self, owner: NodeId, report: Report) -> None:
         self._outbox.setdefault(owner, []).append(report)
 
-    def flush(self) -> tuple[list[Effect], list[Report]]:
-        """Effects since the last flush, and the reports for this node's own steward."""
+    def _start(self) -> None:
         if self._run:
             self._effects.append(Run(self._run))
             self._run = []
+
+    def flush(self) -> tuple[list[Effect], list[Report]]:
+        """Effects since the last flush, and the reports for this node's own steward."""
+        self._start()
         local = self._outbox.pop(self.me, [])
         if self._outbox:
             mine = self.credit()

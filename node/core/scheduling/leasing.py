@@ -1,21 +1,21 @@
 """Leases waiting work to executors, and takes it back: by eligibility, credit and load."""
 
-from collections.abc import Callable
+import msgspec
 
 from gossip.identity import NodeId
 from node.core.protocol import messages
-from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.jobs import Bundle, Job, JobKey, Jobs
 from node.core.protocol.messages import NodeFacts
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.eligibility import Needs, refusals
-from node.core.scheduling.executor import Credit
+from node.core.scheduling.executor import Credit, Executor
 from node.core.scheduling.queue import BulkGroup, Item
 from node.core.scheduling.run import LiveRun, LiveShard
 from node.core.scheduling.run_start import job_of, prepare
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, WorkKey, needs_of
 from node.spec import effective
-from sharding.ids import TaskId, parse
+from sharding.ids import TaskId, ids_in, parse
 from sharding.ownership import Token
 from sharding.placement import choose
 from state.facts import FIRST_RUN
@@ -23,6 +23,8 @@ from state.merge import Request
 from state.replication.messages import Send
 
 BULK_AT_ONCE = 500
+MIN_BUNDLE = 3
+"""Fewer jobs cost less one by one."""
 MAX_TURNS = 400
 """Items served in one call of `pump`, to keep the call short. The next event continues."""
 MAX_UNITS = 500
@@ -32,20 +34,18 @@ LOST_AFTER = 5.0
 
 
 class Leasing:
-    """`lease_here(jobs)`: leases jobs to this node's own executor. `own_credit()`: how many it would take."""
+    """`executor`: that of this node."""
 
     def __init__(
         self,
         table: SchedulerState,
-        lease_here: Callable[[list[Job]], None],
-        own_credit: Callable[[], Credit],
+        executor: Executor,
         keeper: SlotLeases,
     ) -> None:
         self.table = table
         self.facts: dict[NodeId, NodeFacts] = {}
         self.credit: dict[NodeId, Credit] = {}
-        self._lease_here = lease_here
-        self._own_credit = own_credit
+        self._executor = executor
         self._loads: dict[NodeId, float] | None = None
         self._keeper = keeper
         self.pausing: set[WorkKey] = set()
@@ -139,7 +139,7 @@ class Leasing:
         }
 
     def _credit_of(self, node: NodeId) -> Credit:
-        return self._own_credit() if node == self.table.me else self.credit.get(node, Credit(0, 0))
+        return self._executor.credit() if node == self.table.me else self.credit.get(node, Credit(0, 0))
 
     def _spend(self, node: NodeId, *, short: int = 0, long: int = 0) -> None:
         if node != self.table.me:
@@ -180,8 +180,10 @@ class Leasing:
             if not self.table.backlog.waiting:
                 return
             room = [self._credit_of(node) for node in self._everyone()]
+            for_short = room[:1] if self._executor.free_soon() else room
             item = self.table.backlog.next(
-                short=any(credit.short > 0 for credit in room), long=any(credit.long > 0 for credit in room)
+                short=any(credit.short > 0 for credit in for_short),
+                long=any(credit.long > 0 for credit in room),
             )
             if item is None:
                 return
@@ -240,27 +242,26 @@ class Leasing:
         if node is None:
             return 0
         count = min(self._credit_of(node).short, BULK_AT_ONCE, self.table.backlog.room(group.tenant))
-        token = self.table.token(group.slot)
-        now = self.table.now
-        jobs = []
-        for index in group.take(count, node, now):
-            raw = ledger.spec(group.batch, index)
-            limits = effective.decode_brief(raw).limits if b'"limits"' in raw else None
-            task = str(TaskId(group.slot, group.batch, index))
-            jobs.append(
-                Job(
-                    key=JobKey(task, FIRST_RUN, "solo", "0"),
-                    tenant=group.tenant,
-                    spec=raw,
-                    token=token,
-                    rate=limits.rate if limits is not None else None,
-                    shards=("0",),
-                    replaces=True,  # only tasks with mode "full" are queued in bulk
-                )
-            )
-        self._lease(node, jobs)
-        self._spend(node, short=len(jobs))
-        return len(jobs)
+        places = group.take(count, node, self.table.now)
+        self._lease(node, self._jobs_of(group, places, node))
+        self._spend(node, short=len(places))
+        return len(places)
+
+    def _jobs_of(self, group: BulkGroup, places: list[int], node: NodeId) -> Jobs:
+        specs = self.table.replicator.ledger(group.slot).specs_at(group.batch, places)
+        keys = [JobKey(task, FIRST_RUN, "solo", "0") for task in ids_in(group.slot, group.batch, places)]
+        first = Job(
+            key=keys[0],
+            tenant=group.tenant,
+            spec=specs[0],
+            token=self.table.token(group.slot),
+            shards=("0",),
+            replaces=True,  # only tasks with mode "full" are queued in bulk
+        )
+        bundle = Bundle(first, dict(zip(keys, specs, strict=True)))
+        if b'"limits"' in b"".join(specs):
+            return [_with_rate(job) for job in bundle]
+        return bundle if node == self.table.me and len(keys) >= MIN_BUNDLE else list(bundle)
 
     def _serve_work(self, work: LiveTask) -> int:
         run, shard = work.run, work.leasable(self.table.now)
@@ -295,11 +296,11 @@ class Leasing:
         shard.rate = None if shard is run.step else work.rate_share()
         self._lease(node, [job_of(work, run, shard, nodes=len(self.table.ownership.live()))])
 
-    def _lease(self, node: NodeId, jobs: list[Job]) -> None:
+    def _lease(self, node: NodeId, jobs: Jobs) -> None:
         if node == self.table.me:
-            self._lease_here(jobs)
+            self._executor.lease(node, jobs, self.table.now)
         else:
-            self.table.effects.append(Send(node, messages.Lease(jobs)))
+            self.table.effects.append(Send(node, messages.Lease(list(jobs))))
 
     # ---- taking back
 
@@ -409,3 +410,8 @@ class Leasing:
             return group.leased[task.place][0] == node
         entry = self.table.replicator.ledger(task.slot).batches.get(task.batch)
         return entry is not None and task.place not in entry.done
+
+
+def _with_rate(job: Job) -> Job:
+    limits = effective.decode_brief(job.spec).limits
+    return job if limits is None else msgspec.structs.replace(job, rate=limits.rate)

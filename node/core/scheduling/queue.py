@@ -216,8 +216,7 @@ class BulkGroup:
 
     def take(self, count: int, node: NodeId, now: float) -> list[int]:
         taken = [self.pending.popleft() for _ in range(min(count, len(self.pending)))]
-        for index in taken:
-            self.leased[index] = (node, now)
+        self.leased.update(dict.fromkeys(taken, (node, now)))
         return taken
 
     def remove(self, index: int) -> NodeId | None:
@@ -229,14 +228,15 @@ class BulkGroup:
             self.pending.remove(index)
         return None
 
-    def settle(self, index: int, counts: Counts) -> None:
-        """The task's run has succeeded, with nothing unusual to record."""
-        self.leased.pop(index, None)
+    def settle(self, indices: list[int], counts: Counts) -> None:
+        """The runs of these leased tasks have succeeded, with nothing unusual to record."""
+        for index in indices:
+            del self.leased[index]
         key = ("succeeded", counts.read, counts.written, counts.skipped, counts.bytes)
         bits = self.outcomes.get(key)
         if bits is None:
             bits = self.outcomes[key] = BitMap()
-        bits.add(index)
+        bits.update(indices)
 
     def give_up(self, node: NodeId) -> int:
         """The node is gone: its tasks must be leased again. Returns their number."""

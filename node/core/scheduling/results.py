@@ -2,7 +2,7 @@
 
 from gossip.identity import NodeId
 from node.core.protocol import messages
-from node.core.protocol.jobs import Report
+from node.core.protocol.jobs import Counts, JobKey, Report
 from node.core.scheduling.dead_letters import in_facts, left, letters_from, replayed, superseded
 from node.core.scheduling.executor import FINAL
 from node.core.scheduling.queue import BulkGroup
@@ -14,7 +14,8 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, WorkKey
 from node.schema import Retry
 from plugins.ordering import cursor_after, later
-from sharding.ids import parse
+from sharding.ids import parse, places_of
+from sharding.ownership import Token
 from state import facts as model
 from state import merge
 from state.entries import RunFacts
@@ -73,14 +74,30 @@ class Results:
             return  # a repeated report of an attempt that is already counted
         self._apply(work, run, shard, report)
 
+    def succeeded(self, keys: list[JobKey], counts: Counts, token: Token) -> None:
+        """These members of a bundle have succeeded on this node. The same as a report for each."""
+        task, places = parse(keys[0].task), places_of([key.task for key in keys])
+        assert task is not None
+        groups = self.table.bulk.get((task.slot, task.batch), ())
+        others = dict(zip(places, keys, strict=True))
+        for group in groups:
+            if leased := [place for place in others if place in group.leased]:
+                others = {place: key for place, key in others.items() if place not in group.leased}
+                self._settle(group, leased, counts)
+        for key in others.values():
+            self.report(self.table.me, Report(key=key, state="done", token=token, counts=counts))
+
+    def _settle(self, group: BulkGroup, indices: list[int], counts: Counts) -> None:
+        group.settle(indices, counts)
+        self._bulk_dirty.setdefault((group.slot, group.batch), self.table.now)
+
     def _bulk_report(self, group: BulkGroup, index: int, report: Report, sender: NodeId) -> None:
         """If the task has succeeded, set a bit. For any other report the task leaves its group and becomes a live
         task, which then gets the report. Progress is such a report, because only long jobs send it.
         """
         counts = report.counts
         if report.state == "done" and not (report.letters or counts.dead or counts.drops or counts.fields):
-            group.settle(index, counts)
-            self._bulk_dirty.setdefault((group.slot, group.batch), self.table.now)
+            self._settle(group, [index], counts)
         else:
             self.single_reports.append((group.slot, group.batch, index, report, sender))
 

@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterable
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect
-from node.core.protocol.jobs import Job, Report
+from node.core.protocol.jobs import Report
 from node.core.quorum.holder import SlotLeases
-from node.core.scheduling.executor import Credit
+from node.core.scheduling.executor import Executor
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.results import Results, acknowledged
@@ -15,7 +15,7 @@ from node.core.scheduling.run import OPEN, LiveRun
 from node.core.scheduling.run_start import opened, prepare
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, WorkKey, needs_of
-from node.spec.effective import decode_brief, effective
+from node.spec.effective import Kind, bulk_kind, effective
 from sharding.ids import TaskId
 from state import facts as model
 from state import merge
@@ -41,12 +41,11 @@ class Steward:
         table: SchedulerState,
         *,
         sharded: Callable[[str], bool],
-        lease_here: Callable[[list[Job]], None],
-        own_credit: Callable[[], Credit],
+        executor: Executor,
         keeper: SlotLeases,
     ) -> None:
         self.table = table
-        self.leasing = Leasing(table, lease_here, own_credit, keeper)
+        self.leasing = Leasing(table, executor, keeper)
         self.results = Results(table)
         self._sharded = sharded
         self._dirty_slots: set[int] = set()
@@ -266,48 +265,41 @@ class Steward:
             return
         ledger = self.table.replicator.ledger(slot)
         entry = ledger.batches[name]
-        kinds: dict[tuple[int, str, tuple[str, ...]], list[int]] = {}
+        kinds: dict[Kind, list[int]] = {}
         adopted = self._adopted.setdefault((slot, name), set())
         for start in sorted(entry.parts):
             if start in adopted:
                 continue
             adopted.add(start)
-            for index, raw in enumerate(ledger.specs(name, start), start):
-                if index in entry.tasks:
-                    self._refresh((slot, name, index))
-                elif index not in entry.done:
-                    self._adopt_task(slot, name, index, raw, kinds)
+            self._adopt_part(slot, name, start, kinds)
         if entry.rivals:  # another spec may count now
             for key in [key for key in self.table.tasks.of_slot(slot) if key[1] == name]:
                 self._refresh(key)
         for group in self.table.bulk.get((slot, name), ()):
             group.drop_done(entry.done)
         for kind, indices in sorted(kinds.items()):
-            group = BulkGroup(slot, name, entry.tenant, kind[0], indices)
+            group = BulkGroup(slot, name, entry.tenant, kind.priority, indices)
             self.table.bulk.setdefault((slot, name), []).append(group)
             self.table.backlog.push(group)
 
-    def _adopt_task(
-        self,
-        slot: int,
-        name: str,
-        index: int,
-        raw: bytes,
-        kinds: dict[tuple[int, str, tuple[str, ...]], list[int]],
-    ) -> None:
-        brief = decode_brief(raw)
-        plain = (
-            brief.schedule is None
-            and brief.mode == "full"
-            and brief.placement is None
-            and brief.expect.records is None
-            and b'"secret"' not in raw
-            and b'"on_partition"' not in raw  # the default is left out of the spec
-        )
-        if plain and not self._sharded(brief.source.plugin):
-            kinds.setdefault(brief.kind, []).append(index)
-        else:
-            self._refresh((slot, name, index))
+    def _adopt_part(self, slot: int, name: str, start: int, kinds: dict[Kind, list[int]]) -> None:
+        """Add the simple tasks of the part to `kinds`. The others become live tasks."""
+        ledger = self.table.replicator.ledger(slot)
+        entry, specs = ledger.batches[name], ledger.specs(name, start)
+        if not entry.tasks and not entry.done and (kind := self._kind_of(specs)):
+            kinds.setdefault(kind, []).extend(range(start, start + len(specs)))
+            return
+        for index, raw in enumerate(specs, start):
+            if index in entry.done and index not in entry.tasks:
+                continue
+            if index not in entry.tasks and (kind := self._kind_of([raw])):
+                kinds.setdefault(kind, []).append(index)
+            else:
+                self._refresh((slot, name, index))
+
+    def _kind_of(self, specs: list[bytes]) -> Kind | None:
+        kind = bulk_kind(specs)
+        return None if kind is None or self._sharded(kind.source) else kind
 
     def _refresh(self, key: WorkKey) -> None:
         """The user's requests or the facts of this task have changed: update the live task."""

@@ -82,7 +82,7 @@ class Batch:
         """What became of all lines. Raises the mesh's refusal where it took not all groups."""
         while self._pending:
             await self._settle(asyncio.ALL_COMPLETED)
-        accepted = sum(1 for task in self._ids if task is not None)
+        accepted = len(self._ids) - self._ids.count(None)
         if self._refused is not None:
             told = msgspec.structs.replace(self._refused.problem, state_changed=accepted > 0)
             raise Refused(told, retry_after=self._refused.retry_after)

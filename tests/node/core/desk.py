@@ -15,7 +15,7 @@ from node.core import user_facts
 from node.core.machine import Core, CoreConfig
 from node.core.protocol import messages
 from node.core.protocol.effects import Keep, Notice, Rate, Run, Stop
-from node.core.protocol.jobs import Counts, Job, JobKey, Report
+from node.core.protocol.jobs import Bundle, Counts, Job, JobKey, Report
 from node.core.protocol.messages import NodeFacts
 from node.core.user_facts import Origin
 from plugins.api import ShardPlan
@@ -64,6 +64,7 @@ class Desk:
         )  # fmt: skip
         self.jobs: dict[JobKey, Job] = {}
         self.started: list[Job] = []
+        self.bundles: list[Bundle] = []
         self.stops: list[tuple[JobKey, bool]] = []
         self.rates: dict[JobKey, float | None] = {}
         """The last rate that the runner was told for each job."""
@@ -109,6 +110,7 @@ class Desk:
                     self.synced()
             case Run(jobs):
                 self.started += jobs
+                self.bundles += [jobs] if isinstance(jobs, Bundle) else []
                 self.jobs.update({job.key: job for job in jobs})
                 self.rates.update({job.key: job.rate for job in jobs})
             case Rate(key, rate):

@@ -180,7 +180,7 @@ async def test_two_nodes_whose_workers_are_killed_change_nothing(place: Place) -
     rng = random.Random(1)
     (plan,) = await place.plans(1)
     job = place.job("shard", plan, batch=10, rate=20_000.0)
-    said: list[Report] = []
+    said: list[Any] = []
     nodes = [
         Runner(
             registry=Registry.installed(),

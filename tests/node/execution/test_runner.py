@@ -17,7 +17,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from node.core.protocol.jobs import Job, JobKey, Report
+from node.core.protocol.jobs import BundleReport, Job, JobKey, Report
 from node.execution.job import GRACE
 from node.execution.plugins import Cadence
 from node.execution.roots import FolderRoots
@@ -53,7 +53,8 @@ class Desk:
             cadence=Cadence(commit_seconds=0.1, report_seconds=0.05),
         )
 
-    def hear(self, report: Report) -> None:
+    def hear(self, report: Report | BundleReport) -> None:
+        assert isinstance(report, Report)
         self.reports.append(report)
         self.news.set()
 

@@ -57,8 +57,8 @@ async def test_a_restart_forgets_no_promise(tmp_path: Path) -> None:
 
 async def test_a_plugin_holds_a_lock_while_its_block_runs(tmp_path: Path) -> None:
     async with lone_locks(tmp_path) as locks:
-        mine = TaskLocks(locks.answer, "t", "task 1")
-        others = TaskLocks(locks.answer, "t", "task 2")
+        mine = TaskLocks(locks.answer, "t", lambda: "task 1")
+        others = TaskLocks(locks.answer, "t", lambda: "task 2")
         async with mine.hold("x", ttl=1) as lock:
             await asyncio.sleep(2.2)  # it is renewed meanwhile
             lock.check()
@@ -75,7 +75,7 @@ async def test_a_plugin_holds_a_lock_while_its_block_runs(tmp_path: Path) -> Non
 
 async def test_a_plugin_learns_that_its_lock_is_lost(tmp_path: Path) -> None:
     async with lone_locks(tmp_path) as locks:
-        mine = TaskLocks(locks.answer, "t", "task 1")
+        mine = TaskLocks(locks.answer, "t", lambda: "task 1")
         with pytest.raises(Retryable) as caught:  # noqa: PT012 -- the end of the block raises
             async with mine.hold("x", ttl=1) as lock:
                 await locks.release("t", "x", token=lock.number)
@@ -91,7 +91,8 @@ async def test_locks_reach_plugins_on_the_loop_and_in_workers(tmp_path: Path, so
     async with lone_locks(tmp_path) as locks:
         ended: asyncio.Future[Report] = asyncio.get_running_loop().create_future()
 
-        def hear(report: Report) -> None:
+        def hear(report: object) -> None:
+            assert isinstance(report, Report)
             if report.state != "progress":
                 ended.set_result(report)
 

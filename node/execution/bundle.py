@@ -1,0 +1,166 @@
+"""Runs the members of a bundle one after the other, without a pipeline for each.
+
+A member is ordinary if its sink holds nothing of it yet, its source gives at most one batch, and no record is left
+out. Such a job needs no checkpoints, no progress reports and no dead letters. Its plugins see the same calls as in a
+pipeline, but the source ends before the sink gets the batch.
+
+Any other member is given up before its commit, and starts again as a job of its own. That is safe for the same reason
+as a crash at this place. It costs one more reading of the source, so sources that cannot be read again never run here.
+"""
+
+import asyncio
+import functools
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from node.core.protocol.jobs import Bundle, BundleReport, Counts, Job, JobKey, Report
+from node.execution.job import failed
+from node.execution.loop import Control, StopReason
+from node.execution.pipeline import finish
+from node.execution.plugins import JobPlugins, PluginHost
+from node.spec.shape import Shape
+from plugins.api import Batch, PositionMoved, RecordError, Sink
+
+_EMPTY = Batch("", [], None, None)
+
+
+def is_simple(plugins: JobPlugins, host: PluginHost) -> bool:
+    """Whether a job of this shape can do without a pipeline."""
+    acknowledges = getattr(host.registry.collector(plugins.source), "acknowledge", None)
+    return len(plugins.spec.sink) == 1 and not plugins.spec.transform and plugins.replays and not acknowledges
+
+
+class BundleRun:
+    """`waiting`: the specs of the members that have not begun. `current`: the member that runs now. `control`
+    interrupts it.
+    """
+
+    def __init__(self, bundle: Bundle, plugins: JobPlugins, host: PluginHost) -> None:
+        """`plugins`: those of the first member. Raises Permanent if their options are wrong."""
+        self.bundle, self._host = bundle, host
+        self.waiting = dict(bundle.specs)
+        self.current: JobKey | None = None
+        self.control = Control()
+        self.plugins = plugins
+        self._collector = host.registry.collector(plugins.source)
+        self._shape = Shape(bundle.first.spec, self._collector)
+        self._sink, self._sink_setup = plugins.sink_setup(0)
+        self._source_setup = plugins.source_setup()[1]
+        self._to_open = plugins.sink_context(0)
+        self._to_collect = plugins.collect_context(None)
+        self._to_publish = plugins.summary(0, ("0",), 0)
+        self._committed = _EMPTY
+        self._began = host.monotonic()
+        self._done: dict[tuple[int, int], list[JobKey]] = {}
+
+    def report(self, *, last: bool) -> BundleReport:
+        """The members that have succeeded since the report before."""
+        done, self._done = self._done, {}
+        counted = [(Counts(records, records, bytes=size), keys) for (records, size), keys in done.items()]
+        return BundleReport(self.bundle, counted, self._host.monotonic() - self._began, last)
+
+    async def take_turn(self, run_alone: Callable[[Job], None]) -> Report | None:
+        """Run members until the turn is over. Members of another shape go to `run_alone`.
+
+        A member that is disturbed or not ordinary ends the turn and stays `current`. The result is then its last
+        report, or None if it must start again.
+        """
+        self._began, over = self._host.monotonic(), self._host.turn.over
+        for key in list(self.waiting):
+            found = self._shape.source_of(self.waiting.pop(key))
+            if found is None:
+                run_alone(self.bundle.job(key))
+                continue
+            source, options = found
+            last = await self._run(key, str(source.get("stream", "")), options)
+            if self.current is not None or over():
+                return last
+        return None
+
+    async def _run(self, key: JobKey, stream: str, options: Any) -> Report | None:
+        self.current = self.plugins.key = key
+        self._committed, control = _EMPTY, self.control
+        try:
+            if not await self._collect(key.task, stream, options):
+                return None
+            if control.stop_reason is StopReason.STOP:
+                return self._last(key, state="stopped")
+            records = len(self._committed.records)
+            await self._publish(key.task, records)
+        except asyncio.CancelledError:
+            if not control.absorb():
+                raise
+            return None
+        except (KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:  # noqa: BLE001 -- a plugin may raise anything, even SystemExit
+            step = f"sink {self.plugins.spec.sink[0]['plugin']}"
+            return self._last(key, **failed(error, step, self.plugins, self._host))
+        if control.stop_reason is not None:
+            return self._last(key, state="done")
+        self._done.setdefault((records, self._committed.bytes), []).append(key)
+        self.current, control.shielded = None, False
+        return None
+
+    async def _collect(self, task: str, stream: str, options: Any) -> bool:
+        """Bring the records into the sink. False if the member is not ordinary."""
+        sink: Sink = self._sink()
+        await sink.initialize(self._sink_setup)
+        try:
+            if await sink.open(replace(self._to_open, task=task, stream=stream)) is not None:
+                return False
+            batch = await self._read(task, options)
+            if batch is None or self.control.stop_reason is not None:
+                return False
+            if batch is not _EMPTY:
+                await sink.write(batch)
+                self.control.shielded = True
+                await sink.commit(None, batch.end)
+                self._committed = batch
+        except (RecordError, PositionMoved):
+            return False
+        finally:
+            self.control.shielded = True
+            try:
+                await sink.shutdown()
+            except Exception as error:  # noqa: BLE001 -- committed rows are safe whatever happens here
+                self._host.log("a sink failed to close", error=type(error).__name__, task=task)
+        return True
+
+    async def _read(self, task: str, options: Any) -> Batch | None:
+        """The only batch of the source. None if the source is not ordinary."""
+        context = replace(self._to_collect, request=replace(self._to_collect.request, task=task))
+        try:
+            collector = self._collector()
+            await collector.initialize(replace(self._source_setup, options=options))
+            try:
+                return await self.control.wait(functools.partial(_only, collector.collect(context)))
+            finally:
+                await collector.shutdown()
+        except (Exception, SystemExit):  # noqa: BLE001 -- a pipeline commits what came before the error
+            return None
+
+    async def _publish(self, task: str, records: int) -> None:
+        sink: Sink = self._sink()
+        await sink.initialize(self._sink_setup)
+        try:
+            await sink.publish(replace(self._to_publish, task=task, records=records))
+        finally:
+            await sink.shutdown()
+
+    def _last(self, key: JobKey, **fields: Any) -> Report:
+        batch = self._committed
+        counts = Counts(len(batch.records), len(batch.records), bytes=batch.bytes)
+        return Report(key=key, token=self.bundle.first.token, position=batch.end, counts=counts, **fields)
+
+
+async def _only(stream: AsyncIterator[Batch]) -> Batch | None:
+    found = _EMPTY
+    async for batch in stream:
+        if found is not _EMPTY or batch.rejected or batch.dropped or batch.end is None:
+            await finish(stream)
+            return None
+        found = batch
+    return found

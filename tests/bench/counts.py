@@ -1,0 +1,122 @@
+"""Counts what a task costs real nodes: calls, syncs, bytes of the log, messages.
+
+The nodes run in this process, and their clocks stand still meanwhile. So no timer fires, and a busy machine gives the
+same counts as a quiet one. A call is what cProfile sees on the event loop, of Python and of C.
+"""
+
+import asyncio
+import cProfile
+import http.client
+import tempfile
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+from node.app import App
+from node.cli.bench_tasks import line
+from node.runtime.driver import CoreDriver
+from state.storage.log import Log
+from tests.node.core.desk import Desk, spec
+from tests.node.running import local_config, ready, token_of
+from tests.sim.patching import Change, around, changed
+
+WARM = 10
+"""Requests that are not counted: they import plugins and fill caches."""
+PATIENCE = 120.0
+
+
+@asynccontextmanager
+async def _mesh(count: int) -> AsyncIterator[list[App]]:
+    async with AsyncExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
+        apps: list[App] = []
+        for number in range(count):
+            app = App(local_config(folder, f"n{number}"), join=token_of(apps[0]) if apps else None)
+            await app.start()
+            stack.push_async_callback(app.stop, leave=False)
+            apps.append(app)
+        await ready(*apps)
+        yield apps
+
+
+@contextmanager
+def _clocks_stopped() -> Iterator[None]:
+    monotonic, boot = time.monotonic(), time.clock_gettime(time.CLOCK_BOOTTIME)
+    with changed((time, "monotonic", lambda: monotonic), (time, "clock_gettime", lambda _: boot)):
+        yield
+
+
+def _tallied(into: Counter[str], owner: type, method: str, amounts: Callable[..., dict[str, int]]) -> Change:
+    def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any) -> Any:
+            into.update(amounts(*arguments))
+            return real(*arguments)
+
+        return call
+
+    return around(owner, method, wrap)
+
+
+def _succeeded(apps: Sequence[App]) -> int:
+    return sum(app.core.steward.results.counters.runs["default", "succeeded"] for app in apps)
+
+
+def _submit(apps: Sequence[App], requests: range, batch: int) -> None:
+    """Send each request when the tasks of the one before have succeeded, and that is on disk."""
+    path, media = ("/v1/tasks/batch", "x-ndjson") if batch > 1 else ("/v1/tasks", "json")
+    token = apps[0].api_token.path.read_text().strip()
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": f"application/{media}"}
+    with closing(http.client.HTTPConnection(apps[0].url.removeprefix("http://"), timeout=PATIENCE)) as client:
+        for number in requests:
+            total, end = (number + 1) * batch, time.perf_counter() + PATIENCE
+            body = b"\n".join(map(line, range(total - batch, total)))
+            client.request("POST", path, body, {**headers, "Idempotency-Key": f"request-{number}"})
+            answer = client.getresponse()
+            text = answer.read()
+            assert answer.status < 300, text
+            while _succeeded(apps) < total or any(app.core.replicator.unsettled for app in apps):
+                assert time.perf_counter() < end, f"{_succeeded(apps)} of {total} tasks have succeeded"
+                time.sleep(0.002)
+
+
+def _calls(profile: cProfile.Profile) -> int:
+    return sum(entry.callcount for entry in profile.getstats())
+
+
+async def of_tasks(*, nodes: int, batch: int, requests: int, show: bool = False) -> dict[str, float]:
+    """The sums of all nodes. `batch`: tasks in a request. `show`: print the profile."""
+    seen, tasks = Counter[str](), batch * requests
+    tallies = (
+        _tallied(seen, Log, "sync", lambda _: {"syncs": 1}),
+        _tallied(seen, Log, "append", lambda _, some: {"records": len(some), "bytes": sum(map(len, some))}),
+        _tallied(seen, CoreDriver, "send", lambda *_: {"messages": 1}),
+    )
+    async with _mesh(nodes) as apps:
+        with _clocks_stopped():
+            await asyncio.to_thread(_submit, apps, range(WARM), batch)
+            with changed(*tallies), cProfile.Profile() as profile:
+                await asyncio.to_thread(_submit, apps, range(WARM, WARM + requests), batch)
+    if show:
+        profile.print_stats("ncalls")
+    return {
+        "calls a task": _calls(profile) / tasks,
+        "log bytes a task": seen["bytes"] / tasks,
+        "log records per 1,000": seen["records"] * 1000 / tasks,
+        "syncs per 1,000": seen["syncs"] * 1000 / tasks,
+        "messages per 1,000": seen["messages"] * 1000 / tasks,
+    }
+
+
+def of_shards(count: int) -> float:
+    """Calls of the core for each shard of a run with so many shards."""
+    desk = Desk()
+    desk.join()
+    (task,) = desk.submit(spec("many"))
+    with cProfile.Profile() as profile:
+        desk.plan(desk.one("plan", task), *(f"{number:06}" for number in range(count)))
+        for _ in range(count):
+            desk.end(next(iter(desk.jobs.values())), written=1)
+    return _calls(profile) / count

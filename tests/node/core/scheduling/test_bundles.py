@@ -1,0 +1,97 @@
+"""Small tasks that a steward leases to its own node together. Each can still be controlled by itself."""
+
+import pytest
+
+from node.core.protocol.jobs import Bundle, BundleReport, Counts, JobKey
+from tests.node.core.desk import Desk, member, run_all, settle, spec
+
+
+@pytest.fixture
+def desk() -> Desk:
+    desk = Desk()
+    desk.join()
+    return desk
+
+
+def leased(desk: Desk, count: int = 5) -> tuple[Bundle, list[JobKey]]:
+    desk.submit(*[spec()] * count)
+    (bundle,) = desk.bundles
+    return bundle, list(bundle.specs)
+
+
+def succeed(desk: Desk, bundle: Bundle, keys: list[JobKey], seconds: float = 0.0) -> None:
+    desk.core.reported([BundleReport(bundle, [(Counts(2, 2), keys)], seconds, True)], desk.now, desk.wall)
+    desk.flush()
+
+
+def test_one_report_ends_all_members_and_frees_their_credit(desk: Desk) -> None:
+    bundle, keys = leased(desk)
+    assert (desk.core.executor.running, desk.core.executor.credit()) == (5, (59, 8))
+    succeed(desk, bundle, keys, seconds=10.0)
+    assert {desk.state(key.task) for key in keys} == {"succeeded"}
+    assert desk.core.steward.results.counters.records["written"]["t"] == 10
+    assert (desk.core.executor.busy, desk.core.executor.credit()) == (0, (8, 8))
+
+
+@pytest.mark.parametrize(("wish", "state"), [("cancel", "cancelled"), ("pause", "running")])
+def test_a_wish_stops_one_member(desk: Desk, wish: str, state: str) -> None:
+    bundle, (one, *others) = leased(desk)
+    desk.wish(one.task, wish)
+    assert desk.stops == [(one, wish == "pause")]
+    desk.end(bundle.job(one), "stopped")
+    succeed(desk, bundle, others)
+    desk.step()
+    assert [desk.state(key.task) for key in (one, *others)] == [state] + ["succeeded"] * 4
+    assert (len(desk.started), desk.core.executor.busy) == (5, 0)
+
+
+@pytest.mark.parametrize("wish", ["priority", "pause"])
+def test_a_member_may_succeed_in_its_bundle_after_a_wish(desk: Desk, wish: str) -> None:
+    bundle, keys = leased(desk)
+    desk.wish(keys[2].task, wish, priority=9)
+    succeed(desk, bundle, keys)
+    assert {desk.state(key.task) for key in keys} == {"succeeded"}
+    assert (len(desk.started), desk.core.executor.busy) == (5, 0)
+
+
+def test_a_slow_bundle_is_not_taken_for_lost(desk: Desk) -> None:
+    bundle, keys = leased(desk)
+    desk.step(20.0, pace=1.0)
+    succeed(desk, bundle, keys)
+    assert {desk.state(key.task) for key in keys} == {"succeeded"}
+    assert len(desk.started) == 5
+
+
+def test_a_bundle_that_is_leased_again_runs_once(desk: Desk) -> None:
+    bundle, _ = leased(desk)
+    desk.core.executor.lease(desk.name, Bundle(bundle.first, bundle.specs), desk.now)
+    desk.flush()
+    assert (len(desk.started), desk.core.executor.running) == (5, 5)
+
+
+def test_a_drain_stops_all_members(desk: Desk) -> None:
+    _, keys = leased(desk)
+    desk.core.executor.drain()
+    desk.flush()
+    assert desk.stops == [(key, True) for key in keys]
+
+
+def test_tasks_with_limits_are_not_bundled(desk: Desk) -> None:
+    desk.submit(*[spec(limits={"rate": 3.0})] * 5)
+    assert (desk.bundles, [job.rate for job in desk.started]) == ([], [3.0] * 5)
+
+
+def test_other_nodes_help_as_soon_as_a_bundle_turns_out_slow() -> None:
+    desks = [Desk(name, concurrency=1) for name in "ab"]
+    for desk in desks:
+        desk.join(member("a"), member("b"))
+    run_all(desks, 3.0)
+    for desk in desks:
+        desk.core.executor._mean = 0.0004
+    desks[0].submit(*[spec()] * 300)
+    settle(*desks)
+    other, steward = sorted(desks, key=lambda desk: len(desk.started))
+    assert (len(steward.started), len(other.started)) == (250, 0)
+    succeed(steward, steward.bundles[0], [])
+    settle(*desks)
+    assert other.started
