@@ -206,7 +206,7 @@ async def test_after_a_rotation_only_the_new_key_opens(member: Member) -> None:
             member.server.rekey()
         client.send(encode(Hello(VERSION, entry(early), old_proof)))
         await asyncio.to_thread(client.poll, 300)
-    await listening(address)
+    await bound_again(member.server)
     late = new_keys()
     with pytest.raises(JoinFailed, match="the mesh's key was rotated") as caught:
         await member.meets(late)
@@ -230,7 +230,7 @@ async def test_a_rotation_keeps_the_port(member: Member, bind: str) -> None:
     local = address.replace("0.0.0.0", "127.0.0.1").replace("[::]", "[::1]")
     newcomer = new_keys()
     server.start(member.house)
-    await listening(local)
+    await bound_again(server)
     try:
         await introduce(
             member.context, local, cluster=member.ring.current, pair=newcomer.pair, me=entry(newcomer)
@@ -249,14 +249,10 @@ async def test_a_closed_port_is_an_error_at_once(member: Member) -> None:
     assert caught.value.reason is JoinReason.UNREACHABLE
 
 
-async def listening(address: str) -> None:
-    """Wait until the port is open: libzmq releases it a moment after the old key's socket has closed."""
-    host, _, port = address.rpartition(":")
-    async with asyncio.timeout(10):
-        while True:
-            with contextlib.suppress(ConnectionRefusedError):
-                _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
-                return writer.close()
+async def bound_again(server: JoinServer) -> None:
+    """Wait until the port has the new key. Do not probe it: the old listener accepts for a moment after its unbind."""
+    async with asyncio.timeout(30):
+        while server._rebinding is not None:
             await asyncio.sleep(0.01)
 
 
