@@ -139,7 +139,7 @@ class RedisList(RedisSource):
     async def _take(self, redis: "Redis", most: int) -> list[bytes]:
         """The next elements. None: there were none for a second."""
         key, taken, side = self._options.key, self._taken(self._reader), self._options.side.upper()
-        found: Any = await redis.eval(_MOVE, 2, key, taken, f"{side[0]}POP", min(most, AT_ONCE))
+        found: Any = await redis.register_script(_MOVE)([key, taken], [f"{side[0]}POP", min(most, AT_ONCE)])
         if not found:
             first: Any = await redis.blmove(key, taken, 1, side, "RIGHT")
             return [] if first is None else [first]
