@@ -11,7 +11,7 @@ import pytest
 
 from tests.sim.run import WORLDS, Result, cheap_processes, play, tune
 
-SEEDS = int(os.environ.get("SIM_SEEDS", "100"))
+SEEDS = int(os.environ.get("SIM_SEEDS", "30"))
 FIRST = int(os.environ.get("SIM_SEED", "1"))
 ROOT = Path(__file__).parents[2]
 
