@@ -611,7 +611,7 @@ class Why(msgspec.Struct, kw_only=True):
 class Finding(msgspec.Struct, kw_only=True, omit_defaults=True):
     """One difference that a verification found.
 
-    `kind`: log, archive, replica, content, part, manifest, records or coverage; "unchecked" if something
+    `kind`: log, archive, replica, content, part, manifest, records, coverage or store; "unchecked" if something
     could not be read. `remedy`: what to do if it was not `repaired`.
     """
 
@@ -636,6 +636,7 @@ class VerifySummary(msgspec.Struct, kw_only=True):
     slots: int = 0
     tasks: int = 0
     parts: int = 0
+    stores: list[str] = []
     differences: int = 0
     repaired: int = 0
     unchecked: int = 0

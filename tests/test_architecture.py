@@ -40,6 +40,7 @@ LAYERS = {
         "node", "gossip", "sharding", "state", "plugins", "tui", "aiohttp", "cronsim", "cyclopts", "dns", "msgspec",
         "prometheus_client", "psutil", "pyroaring", "rich", "structlog", "uvloop", "yaml", "yarl", "zeroconf", "zmq",
         "cryptography",
+        "aiormq", "pamqp", "pymongo",
     ),
 }  # fmt: skip
 """What a package may import besides the standard library. A name stands for all that is below it."""

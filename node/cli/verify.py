@@ -91,7 +91,7 @@ def _summary_line(summary: VerifySummary) -> str:
         f"{summary.nodes} nodes, {summary.slots:,} slots, {summary.envelopes:,} envelopes, "
         f"{summary.archived:,} archived batches, "
         f"{summary.tasks:,} tasks with files, {summary.parts:,} parts"
-    )
+    ) + "".join(f", the mirror in {store}" for store in summary.stores)
     if not (summary.differences or summary.repaired or summary.unchecked):
         return f"{checked}: all sound"
     return f"{checked}: {summary.differences} differences, {summary.repaired} repaired, {summary.unchecked} not checked"

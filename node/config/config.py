@@ -16,6 +16,7 @@ import psutil
 
 from node.config import values as v
 from node.config.sources import ConfigError, ConfigItem, Entry, current_folder, gather, is_there
+from node.config.stores import STORE_KEYS, StoreConfig, stores_of
 from node.config.values import Address
 
 __all__ = ["Address", "Config", "ConfigError", "ConfigItem", "example_text", "load"]
@@ -58,6 +59,7 @@ KEYS: dict[str, v.Parser] = {
     ),
     "network.no_proxy": v.texts,
     "network.ca_file": v.authorities,
+    **STORE_KEYS,
     "log.level": v.choice("debug", "info", "warning", "error"),
     "log.format": v.choice("text", "json"),
 }
@@ -168,6 +170,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     resources: ResourcesConfig
     roots: dict[str, RootConfig]
     network: NetworkConfig
+    stores: dict[str, StoreConfig] = {}
     log: LogConfig
 
 
@@ -242,6 +245,11 @@ def _conflicts(values: Mapping[str, Any], entries: Mapping[str, Entry]) -> list[
         for key in values
         if key.endswith(".shared") and key.removesuffix("shared") + "path" not in entries
     ]
+    mistakes += [
+        item(key, f"needs {url} as well")
+        for key in values
+        if key in STORE_KEYS and (url := key.rpartition(".")[0] + ".url") not in entries
+    ]
     return mistakes
 
 
@@ -276,6 +284,7 @@ def _build(source: Path | None, values: Mapping[str, Any], cwd: Path) -> Config:
         resources=ResourcesConfig(**resources),
         roots=_roots(section("roots"), cwd),
         network=NetworkConfig(**section("network")),
+        stores=stores_of(section("stores")),
         log=LogConfig(**section("log")),
     )
 

@@ -32,6 +32,8 @@ FLAGS = {
 
 MAX_FILE = 1 << 20
 """Bytes. A larger file is not a configuration file."""
+PASSWORD = re.compile(r"^(\S{1,20}://[^:/]*:).*@")
+"""In a URL. A message does not repeat it."""
 ROOT_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 
 
@@ -54,7 +56,8 @@ class ConfigItem(msgspec.Struct, frozen=True, kw_only=True):
     value: Any = None
 
     def __str__(self) -> str:
-        value = f" = {shown(self.value)}" if self.value is not None else ""
+        given = PASSWORD.sub(r"\1***@", self.value) if isinstance(self.value, str) else self.value
+        value = f" = {shown(given)}" if given is not None else ""
         return (
             f"{self.where}: {self.key}{value} {self.message}" if self.key else f"{self.where}: {self.message}"
         )
@@ -187,8 +190,8 @@ def _flatten(table: Mapping[str, Any], sections: Container[str]) -> list[tuple[s
             values.append((section, content))
             continue
         for key, value in content.items():
-            if section == "roots" and isinstance(value, dict) and value:
-                values += [(f"roots.{key}.{name}", inner) for name, inner in value.items()]
+            if section in ("roots", "stores") and isinstance(value, dict) and value:
+                values += [(f"{section}.{key}.{name}", inner) for name, inner in value.items()]
             else:
                 values.append((f"{section}.{key}", value))
     return values

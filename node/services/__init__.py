@@ -11,6 +11,7 @@ from node.services.locks.service import LockService
 from node.services.metrics.service import Metrics
 from node.services.page.service import Page
 from node.services.secrets.service import SecretService
+from node.services.stores.service import Stores
 from node.services.tasks.service import Tasks
 from node.services.verify.service import Verify
 
@@ -24,6 +25,7 @@ SERVICES: tuple[type[Service], ...] = (
     Access,
     AuditService,
     SecretService,
+    Stores,
     Verify,
     Metrics,
     Page,

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from plugins.api import CollectError, Permanent, PluginContext, Retryable
+from plugins.api import CollectError, Network, Permanent, Retryable
 from plugins.net import certificate_error
 from plugins.options import InvalidOption, Secret, about, check_url, nearest
 
@@ -52,9 +52,9 @@ class MongoOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 class Mongo:
     """The connection of one plugin. It opens on first use."""
 
-    def __init__(self, context: PluginContext) -> None:
-        self._options: MongoOptions = context.options
-        self._network = context.network
+    def __init__(self, options: MongoOptions, network: Network | None = None) -> None:
+        self._options = options
+        self._network = network
         self._client: AsyncMongoClient[dict[str, Any]] | None = None
 
     async def client(self) -> "AsyncMongoClient[dict[str, Any]]":

@@ -70,7 +70,7 @@ class MongoSink:
 
     async def initialize(self, context: PluginContext) -> None:
         self._options: MongoSinkOptions = context.options
-        self._mongo = Mongo(context)
+        self._mongo = Mongo(context.options, context.network)
 
     @property
     def full(self) -> bool:

@@ -77,7 +77,7 @@ class MongoCollector:
     async def initialize(self, context: PluginContext) -> None:
         self._context = context
         self._options: Any = context.options
-        self._mongo = Mongo(context)
+        self._mongo = Mongo(context.options, context.network)
 
     async def check(self) -> None:
         """Connect, and look for the collection."""

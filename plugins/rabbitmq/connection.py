@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
-from plugins.api import CollectError, Permanent, PluginContext, Retryable
+from plugins.api import CollectError, Network, Permanent, Retryable
 from plugins.net import certificate_error
 from plugins.options import Secret, about, check_url, needs
 
@@ -36,9 +36,9 @@ class RabbitOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 class Rabbit:
     """The connection and the channel of one plugin. They open on first use."""
 
-    def __init__(self, context: PluginContext) -> None:
-        self._options: RabbitOptions = context.options
-        self._network = context.network
+    def __init__(self, options: RabbitOptions, network: Network | None = None) -> None:
+        self._options = options
+        self._network = network
         self._connection: AbstractConnection | None = None
         self._channel: AbstractChannel | None = None
 

@@ -50,7 +50,7 @@ class RabbitSink:
 
     async def initialize(self, context: PluginContext) -> None:
         self._options: RabbitSinkOptions = context.options
-        self._rabbit = Rabbit(context)
+        self._rabbit = Rabbit(context.options, context.network)
 
     async def open(self, context: SinkContext) -> Position:
         self._context = context

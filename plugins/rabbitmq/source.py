@@ -72,7 +72,7 @@ class RabbitCollector:
 
     async def initialize(self, context: PluginContext) -> None:
         self._options: RabbitSourceOptions = context.options
-        self._rabbit = Rabbit(context)
+        self._rabbit = Rabbit(context.options, context.network)
         self._arrived: asyncio.Queue[DeliveredMessage | None] = asyncio.Queue()
         self._session = uuid.uuid4().hex[:12]
         self._consumer = ""

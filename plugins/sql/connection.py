@@ -76,10 +76,15 @@ async def connected(context: PluginContext, *, writes: bool = False) -> Database
     if context.network is not None:
         await context.network.check_host(place.host, place.port)
     access = Access(place=place, password=options.password or "", tls=options.tls, timeout=options.timeout)
-    if place.dialect == "mysql":
+    return await server(access).connect()
+
+
+def server(access: Access) -> Database:
+    """A database of a server. It is not connected yet."""
+    if access.place.dialect == "mysql":
         from plugins.sql.mysql import Mysql
 
-        return await Mysql(access).connect()
+        return Mysql(access)
     from plugins.sql.postgresql import Postgresql
 
-    return await Postgresql(access).connect()
+    return Postgresql(access)

@@ -1,6 +1,7 @@
 """Tasks: create, list, read, change and export them."""
 
 from collections.abc import Iterable
+from typing import Any
 
 from node.service import Host, Metric, Service
 from node.services.tasks import bulk_routes, routes
@@ -17,7 +18,13 @@ class Tasks(Service):
         super().__init__(host)
         self._router = TaskRouter(host)
         self.parts = (self._router, SubmitPlans(host, self._router), FailureReport(self._router))
-        self.calls = self._router.operations()
+        self.calls = {**self._router.operations(), "create": self._create}
+
+    async def _create(self, arguments: dict[str, Any]) -> list[str]:
+        """Submit a task file for another service. Answers the ids when the tasks are durable."""
+        with routes.refused_if_invalid():
+            specs = self._router.checker().check_file(arguments["task"])
+        return (await self._router.submit(specs, key=arguments["key"], durability=None)).ids
 
     async def run(self) -> None:
         await self._router.nearest.run()

@@ -1,6 +1,6 @@
 """Whether what the mesh holds is what was written: `collect verify`, and what `--repair` mends.
 
-Four comparisons, each of two things that were made independently:
+Five comparisons, each of two things that were made independently:
 
 logs      every record of each node's log is read again (`disk`): its checksum, and that the envelope that the
           node's index expects there is there. Repair (`mending`): what lies in a damaged file is sound in memory, so
@@ -15,6 +15,7 @@ replicas  for each slot the heads and the content hash of every live replica (`s
 outputs   the manifest of each file sink of a finished task against its files, its commit records and the
           ledger (`outputs`), read on a node that has the root. Repair: a manifest is written again from the
           commit records; rows that are gone have to be collected again, which is the user's decision.
+stores    each steward compares its tasks with the mirrors (`node.services.stores`). Repair: rows are written again.
 
 Everything is asked for in small pieces, so that a busy node goes on with its work; a slot that changes while it
 is looked at is looked at again. What cannot be checked (a node that does not answer, a root on no live node) is

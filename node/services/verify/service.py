@@ -1,5 +1,6 @@
 """Checks whether what the mesh holds is what was written, and repairs it."""
 
+from node.config.stores import MIRRORS
 from node.service import Host, Service
 from node.services.verify import routes
 from node.services.verify.verifier import Verifier
@@ -10,6 +11,7 @@ class Verify(Service):
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
-        verifier = Verifier(host.core, host.driver, host.roots)
+        mirrors = [name for name in MIRRORS if name in host.config.stores]
+        verifier = Verifier(host.core, host.driver, host.roots, mirrors)
         self.parts = (verifier,)
         self.calls = verifier.operations()

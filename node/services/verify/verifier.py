@@ -39,9 +39,12 @@ PAUSE = 0.5
 
 
 class Verifier:
-    """`routes`: the regions, and which node answers for which slots."""
+    """`routes`: the regions, and which node answers for which slots. `mirrors`: the stores to compare."""
 
-    def __init__(self, core: Core, driver: CoreDriver, roots: FolderRoots) -> None:
+    def __init__(
+        self, core: Core, driver: CoreDriver, roots: FolderRoots, mirrors: Sequence[str] = ()
+    ) -> None:
+        self.mirrors = mirrors
         self._core, self._rpc = core, driver.rpc
         self._check = DiskCheck(driver)
         self._answers = Answers(core, driver)
@@ -89,7 +92,7 @@ class _Verification:
         self._silent: dict[NodeId, tuple[set[int], Exception]] = {}
 
     async def lines(self) -> AsyncIterator[VerifyLine]:
-        for stage in (self._logs, self._archives, self._replicas, self._batches, self._outputs):
+        for stage in (self._logs, self._archives, self._replicas, self._batches, self._outputs, self._stores):
             async for line in stage():
                 if line.finding is not None:
                     self._count(line.finding)
@@ -278,6 +281,24 @@ class _Verification:
         return {
             str(node): {str(author): int(seq) for author, seq in its.items()} for node, its in held.items()
         }
+
+    # ---- stores
+
+    async def _stores(self) -> AsyncIterator[VerifyLine]:
+        self._summary.stores = list(self._verifier.mirrors)
+        asked = [(store, node) for store in self._summary.stores for node in self._nodes()]
+        for done, (store, node) in enumerate(asked):
+            arguments = {"store": store, "after": -1, "repair": self._repair}
+            while arguments["after"] is not None:
+                try:
+                    page = await self._verifier.ask(node, "verify-store", arguments)
+                except (NoAnswer, Refused) as error:
+                    yield VerifyLine(stage="stores", finding=unchecked(node, error))
+                    break
+                arguments["after"] = page["next"]
+                for finding in msgspec.convert(page["findings"], list[Finding]):
+                    yield VerifyLine(stage="stores", finding=finding)
+                yield VerifyLine(stage="stores", done=done, total=len(asked))
 
     # ---- outputs
 
