@@ -383,6 +383,10 @@ class Ledger:
             digest.update(f"{author}:{self.heads[author]}".encode() + self._chains.get(author, b""))
         return digest.digest()
 
+    def facts(self) -> Iterable[Kept]:
+        """Every fact in memory, with its newest value."""
+        return (self._as_kept(key, value) for key, value in self._newest())
+
     def spec(self, batch: str, index: int) -> bytes:
         """The canonical spec as submitted, or `facts.LOST`. Raises KeyError."""
         for start in sorted(self.batches[batch].parts, reverse=True):

@@ -3,7 +3,8 @@
 Rules:
 
 - Run: a terminal state is final, succeeded > partial > cancelled > failed. Otherwise the larger token wins.
-- Cancel: it ends every run that was requested up to the revision of the cancel, and nothing undoes it.
+- Cancel: it ends every run that was requested up to the revision of the cancel, and no later wish of a user
+  undoes it. Only the restore of a deleted task does.
 - Other wishes: the latest by (revision, time, kind) wins.
 - Plan: the one with the lowest token counts.
 - Shard: if it ended for one steward, it has ended for all. Of two ends the better one counts.
@@ -119,6 +120,8 @@ def _apply_wish(state: dict[str, Any], requests: dict[str, Request], wish: Wish)
             state["cancelled_at"] = max(state["cancelled_at"], wish.revision)
         case "undelete":
             state["deleted"] = False
+            if isinstance(arguments.get("cancelled_at"), int):  # restored or moved back, as it was before
+                state.update(cancelled_at=arguments["cancelled_at"], paused=bool(arguments.get("paused")))
         case "priority":
             state["priority"] = arguments["priority"]
         case "limits":

@@ -22,7 +22,7 @@ ROOMS = (
     "gossip", "sharding", "state", "plugins",
     "node.clock", "node.address", "node.schema", "node.causes", "node.problems", "node.files", "node.tuning",
     "node.client", "node.spec", "node.config", "node.security", "node.transport", "node.membership", "node.core",
-    "node.execution", "node.runtime", "node.api", "node.service", "node.services",
+    "node.backup", "node.execution", "node.runtime", "node.api", "node.service", "node.services",
     "tui", "node.check", "node.cli", "node.app", "node.__main__",
 )  # fmt: skip
 """A room may import what stands before it, never what stands after it."""
@@ -37,6 +37,7 @@ LAYERS = {
     ),
     "tui": ("tui", "node.client", "node.schema", "rich", "msgspec"),
     "node": (
+        "obstore", "pyrage",
         "node", "gossip", "sharding", "state", "plugins", "tui", "aiohttp", "cronsim", "cyclopts", "dns", "msgspec",
         "prometheus_client", "psutil", "pyroaring", "rich", "structlog", "uvloop", "yaml", "yarl", "zeroconf", "zmq",
         "cryptography",

@@ -29,6 +29,9 @@ COMMANDS = {
     "delete": "control:delete",
     "errors": "look:errors",
     "export": "export:export",
+    "move": "move:move",
+    "compare": "move:compare",
+    "restore": "restore:restore",
     "top": "mesh:top",
     "open": "page:open_page",
     "cluster": "mesh:cluster",
@@ -42,6 +45,10 @@ GROUPS = {
     "access": (
         "Decide who may use the API: tokens with roles.",
         {"create": "access:create", "list": "access:list_tokens", "revoke": "access:revoke"},
+    ),
+    "backup": (
+        "Make the key of the backup, see how far it is, and try it.",
+        {"key": "backup:key", "status": "backup:status", "drill": "backup:drill"},
     ),
     "plugins": (None, {"": "plugins:list_plugins", "show": "plugins:show", "new": "package:new"}),
     "bench": (

@@ -47,6 +47,9 @@ KEYS: dict[str, v.Parser] = {
     "state.retention": v.period(60.0),
     "state.region_takeover": v.period(1.0),
     "state.audit_retention": v.period(60.0),
+    "backup.url": v.folder_or_bucket,
+    "backup.recipients": v.recipients,
+    "backup.keep": v.period(86_400.0),
     "resources.workers": v.integer(0, 256),
     "resources.worker_memory": v.memory,
     "resources.concurrency": v.integer(1, 10_000),
@@ -122,6 +125,14 @@ class StateConfig(msgspec.Struct, frozen=True, kw_only=True):
     audit_retention: float = 90 * 86_400.0
 
 
+class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """`url`: a folder or a bucket; empty for no backup. `recipients`: public keys of age. `keep`: seconds."""
+
+    url: str = ""
+    recipients: tuple[str, ...] = ()
+    keep: float = 30 * 86_400.0
+
+
 class ResourcesConfig(msgspec.Struct, frozen=True, kw_only=True):
     """`workers`: processes that run shards; 0 in the file means one per CPU. `worker_memory`: bytes that one of them
     may use; 0 in the file means half of what the host has. `concurrency`: shards that run at once.
@@ -167,6 +178,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     mesh: MeshConfig
     gossip: GossipConfig
     state: StateConfig
+    backup: BackupConfig
     resources: ResourcesConfig
     roots: dict[str, RootConfig]
     network: NetworkConfig
@@ -227,6 +239,8 @@ def _conflicts(values: Mapping[str, Any], entries: Mapping[str, Entry]) -> list[
     for one, other in (("http.tls_cert", "http.tls_key"), ("http.tls_key", "http.tls_cert")):
         if values.get(one) and not _given(entries, other):
             mistakes.append(item(one, f"needs {other} as well"))
+    if values.get("backup.url") and not ("backup.recipients" in entries and entries["backup.recipients"].raw):
+        mistakes.append(item("backup.url", "needs backup.recipients as well; `collect backup key` makes one"))
     bind = values.get("http.bind", Address("127.0.0.1", 8700))
     if not (bind.loopback or _given(entries, "http.tls_cert") or values.get("http.insecure")):
         remedy = "set http.tls_cert and http.tls_key, or http.insecure = true if something else encrypts"
@@ -281,6 +295,7 @@ def _build(source: Path | None, values: Mapping[str, Any], cwd: Path) -> Config:
         mesh=MeshConfig(**section("mesh")),
         gossip=GossipConfig(**section("gossip")),
         state=StateConfig(**section("state")),
+        backup=BackupConfig(**section("backup")),
         resources=ResourcesConfig(**resources),
         roots=_roots(section("roots"), cwd),
         network=NetworkConfig(**section("network")),

@@ -269,6 +269,24 @@ def folder(raw: Any, base: Path) -> Path:
     return value
 
 
+def folder_or_bucket(raw: Any, base: Path) -> str:
+    """The folder need not exist: a share that is away must not keep a node from starting."""
+    if not isinstance(raw, str) or ("://" in raw and not re.fullmatch(r"s3://[\w.-]+(/\S*)?", raw)):
+        raise ValueError('a folder, or a bucket such as "s3://backups/collect"')
+    return raw if "://" in raw else str(path(raw, base) or "")
+
+
+def recipients(raw: Any, base: Path) -> tuple[str, ...]:
+    from pyrage import RecipientError, x25519
+
+    try:
+        return tuple(str(x25519.Recipient.from_str(key)) for key in texts(raw, base))
+    except (RecipientError, ValueError):
+        raise ValueError(
+            'a list of public keys such as ["age1..."]; `collect backup key` makes one'
+        ) from None
+
+
 def _mode(value: Path, what: str) -> int:
     """Raise ValueError if nothing exists at this path, or this user has no access to it."""
     try:

@@ -49,6 +49,7 @@ class Membership:
     ) -> None:
         self._context = context
         self._identity = identity
+        self.commons = identity.commons
         self._settings = settings
         self._on_change = on_change
         self._on_conflict = on_conflict

@@ -67,6 +67,8 @@ class Compactor:
         self.core, self.storage, self.batches, self.pace = core, storage, storage.batches, pace
         self._flush_soon, self._clock = flush_soon, clock
         self.compactions = 0
+        self.on_restore: list[Callable[[int, Row], None]] = []
+        """Called with each row that comes from another replica."""
         self._changed: dict[int, float] = {}
         self._staged: dict[int, dict[Writer, int]] = {}
         """Slot -> what the staged snapshot of it covers"""
@@ -231,6 +233,8 @@ class Compactor:
     def restore(self, slot: int, row: Row) -> None:
         """Take the row of another replica. If part of its batch is alive here, all of it is alive again."""
         self.batches.put(slot, row)
+        for told in self.on_restore:
+            told(slot, row)
         ledger = self.core.replicator.ledgers.get(slot)
         if ledger is not None and row.batch in ledger.batches:
             self.batches.revive(slot, row)

@@ -84,6 +84,7 @@ class AccessTokens(Commons[AccessTokenRecord]):
     name, about = "access", "access tokens"
     kind = AccessTokenRecord
     most = MAX_TOKENS
+    backed_up = True
 
     def __init__(self, path: Path | None = None) -> None:
         super().__init__(path)

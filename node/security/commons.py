@@ -55,6 +55,8 @@ class Commons(Generic[R]):
     about: ClassVar[str]
     kind: ClassVar[type[Any]]
     most: ClassVar[int]
+    backed_up: ClassVar[bool] = False
+    """Whether a backup has these records, and may bring them into another mesh."""
 
     def __init__(self, path: Path | None = None) -> None:
         self._path = path

@@ -3,6 +3,7 @@
 from node.service import Service
 from node.services.access.service import Access
 from node.services.audit.service import AuditService
+from node.services.backup.service import Backup
 from node.services.cache.service import CacheService
 from node.services.cluster.service import Cluster
 from node.services.enrollment.service import Enrollment
@@ -27,6 +28,7 @@ SERVICES: tuple[type[Service], ...] = (
     SecretService,
     Stores,
     Verify,
+    Backup,
     Metrics,
     Page,
 )

@@ -16,6 +16,7 @@ import structlog
 from node.app import App
 from node.client.client import Client
 from node.config.config import Config, load
+from node.config.sources import FLAGS
 from node.schema import TERMINAL, Task
 from node.service import Service
 from node.services import SERVICES
@@ -35,7 +36,9 @@ def local_config(root: Path, name: str, settings: Mapping[str, str] = MappingPro
         "mesh.mdns": False,
         "gossip.profile": "local",
     }
-    return load(None, {"COLLECT_RESOURCES__WORKERS": "1"}, {**flags, **settings}, cwd=root)
+    given = {"resources.workers": "1", **flags, **settings}
+    environ = {f"COLLECT_{key.replace('.', '__').upper()}": str(given[key]) for key in given.keys() - FLAGS}
+    return load(None, environ, {key: given[key] for key in given.keys() & FLAGS}, cwd=root)
 
 
 def token_of(app: App) -> str:

@@ -36,7 +36,7 @@ CALL_TIMEOUT = 3.0
 READ_TIMEOUT = 0.8
 """The same if this node has an answer itself, which may be a second older."""
 
-ONLY_HOME = frozenset({"needs"})
+ONLY_HOME = frozenset({"needs", "task-history"})
 """Reads that only the home region can answer."""
 
 

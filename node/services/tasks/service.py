@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from node.service import Host, Metric, Service
-from node.services.tasks import bulk_routes, routes
+from node.services.tasks import bulk_routes, histories, routes
 from node.services.tasks.failures import FailureReport
 from node.services.tasks.metrics import metrics_of
 from node.services.tasks.plan import SubmitPlans
@@ -12,13 +12,14 @@ from node.services.tasks.router import TaskRouter
 
 
 class Tasks(Service):
-    routes = (*routes.ROUTES, *bulk_routes.ROUTES)
+    routes = (*routes.ROUTES, *bulk_routes.ROUTES, *histories.ROUTES)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         self._router = TaskRouter(host)
-        self.parts = (self._router, SubmitPlans(host, self._router), FailureReport(self._router))
-        self.calls = {**self._router.operations(), "create": self._create}
+        history = histories.Histories(host, self._router)
+        self.parts = (self._router, history, SubmitPlans(host, self._router), FailureReport(self._router))
+        self.calls = {**self._router.operations(), **history.operations, "create": self._create}
 
     async def _create(self, arguments: dict[str, Any]) -> list[str]:
         """Submit a task file for another service. Answers the ids when the tasks are durable."""

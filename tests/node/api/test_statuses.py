@@ -13,6 +13,7 @@ from node.api.app import MAX_BODY
 from node.api.openapi import BODIED, BODY_PROBLEMS, COMMON_PROBLEMS, problems_of
 from node.api.request import read_body
 from node.api.route import Route
+from node.backup.schema import MAX_HISTORY
 from tests.node.api.conftest import ROUTES
 from tests.node.api.reach import statuses
 from tests.node.running import RunningNode
@@ -68,7 +69,7 @@ async def test_what_is_wrong_with_any_request_is_described(http: ClientSession, 
         assert response.status in known
         assert (response.status == 400) == (route.name not in UNCHECKED)
     if route.method in BODIED:
-        large = io.BytesIO(b" " * (MAX_BODY + 1))
+        large = io.BytesIO(b" " * ((2 * MAX_HISTORY if route.name == "import_tasks" else MAX_BODY) + 1))
         meant = f"{path}?all=true" if path.startswith("/v1/tasks:") else path
         async with http.request(route.method, meant, data=large, headers=json) as response:
             assert response.status == (415 if route.name == "create_tasks" else 413)

@@ -1,0 +1,134 @@
+"""The commands between two meshes: move a task with its history, and compare their tasks."""
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from node.backup.schema import Import, TaskHistory
+from node.cli.failures import FAILED, OK, USAGE, Failure, clean
+from node.cli.output import emit
+from node.cli.restore import import_tasks
+from node.cli.session import DEFAULT, Endpoint, Flag, Output, Ref, Tenant, call
+from node.schema import TERMINAL, Task
+
+if TYPE_CHECKING:
+    from node.client.client import Client
+
+POLL, STOP_WITHIN = 0.2, 120.0
+"""Seconds: between two looks at a paused task, and until its shards must have stopped."""
+
+
+def move(
+    ref: Ref, /, *, to: str, plan: Flag = False, tenant: Tenant = None, endpoint: Endpoint = DEFAULT
+) -> int:
+    """Move a task to another mesh, with its runs, cursor, coverage and dead letters. Its records stay in its sink.
+
+    If the command is interrupted, repeat it. For example:
+
+        collect move orders --context lab --to production
+
+    Args:
+        to: The context of the other mesh.
+        plan: Only check that the other mesh can take the task.
+    """
+    other = Endpoint(context=to)
+    if _nodes(endpoint) & _nodes(other):
+        raise Failure(f"--to {to}: the task is in this mesh already; name another context", USAGE)
+    tasks = call(endpoint, lambda client: client.named(ref, tenant=tenant))
+    for task in tasks:
+        _copy(task, endpoint, other, plan=True)
+    for task in tasks:
+        print(f"{task.name or task.id}  {f'can move to {to}' if plan else _move(task, endpoint, other)}")
+    return OK
+
+
+def _nodes(endpoint: Endpoint) -> set[str]:
+    return {node.id for node in call(endpoint, lambda client: client.cluster()).nodes}
+
+
+def _move(task: Task, source: Endpoint, target: Endpoint) -> str:
+    """In this order the task never runs in both meshes, and is always in one."""
+    try:
+        paused = call(source, lambda client: _stop(client, task))
+        _copy(task, source, target, plan=False)
+        call(source, lambda client: client.delete(task.id))
+    except Failure as failure:
+        raise Failure(f"{failure}\n  the task may be paused now; repeat the command", failure.code) from None
+    moved = call(target, lambda client: client.control(task.id, "resume") if paused else client.task(task.id))
+    return f"moved to {target.context}, {moved.state}"
+
+
+async def _stop(client: "Client", task: Task) -> bool:
+    """Wait until no shard runs. Returns whether the task had to be paused for that."""
+    active = (await client.task(task.id)).state not in (*TERMINAL, "paused")
+    if active:
+        await client.control(task.id, "pause")
+    for _ in range(int(STOP_WITHIN / POLL)):
+        now = await client.task(task.id)
+        if now.state in (*TERMINAL, "paused") and "still committing" not in (now.reason or ""):
+            return active
+        await asyncio.sleep(POLL)
+    raise Failure(f"the shards of the task did not stop within {STOP_WITHIN:g} s")
+
+
+def _copy(task: Task, source: Endpoint, target: Endpoint, *, plan: bool) -> None:
+    history = call(source, lambda client: client.request("GET", f"/v1/tasks/{task.id}/history", TaskHistory))
+    (answer,) = call(target, lambda client: import_tasks(client, Import([history], plan=plan, check=True)))
+    if answer.result in ("differs", "refused"):
+        reason = (
+            answer.reason or "it has or had another task of this name; `collect compare` shows what differs"
+        )
+        raise Failure(clean(f"{target.context} cannot take {task.name or task.id}: {reason}"))
+
+
+def compare(
+    name: str | None = None,
+    /,
+    *,
+    to: str,
+    tenant: str | None = None,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT,
+) -> int:
+    """Show how the named tasks of two meshes differ in spec, state, cursor and coverage. Exit code 1: some differ.
+
+    For example:
+
+        collect compare --context lab --to production
+
+    Args:
+        name: Only this task, or a pattern such as "shop-*".
+        to: The context of the other mesh.
+        tenant: Only the tasks of this tenant.
+    """
+    from node.spec.difference import differences
+
+    here, there = (
+        call(one, lambda client: _described(client, name, tenant)) for one in (endpoint, Endpoint(context=to))
+    )
+    rows = []
+    for key in sorted(here.keys() | there.keys()):
+        found = (
+            differences(here[key], there[key])
+            if key in here and key in there
+            else {"exists": [key in here, key in there]}
+        )
+        rows += [
+            {"tenant": key[0], "task": key[1], "what": what.lstrip("/"), "here": mine, "there": theirs}
+            for what, (mine, theirs) in found.items()
+        ]
+    if rows or output != "table":
+        emit(rows, rows, output)
+    else:
+        print(f"no differences; tasks compared: {len(here):,}")
+    return FAILED if rows else OK
+
+
+async def _described(client: "Client", name: str | None, tenant: str | None) -> dict[tuple[str, str], Any]:
+    """(tenant, name) -> what is compared."""
+    found = {}
+    async for task in client.all_tasks(name=name or "?*", tenant=tenant):
+        if task.name is not None:
+            coverage = await client.coverage(task.id)
+            progress = {"state": task.state, "cursor": coverage.cursor, "covered": coverage.covered}
+            found[task.tenant, task.name] = task.spec | progress
+    return found

@@ -1,0 +1,260 @@
+"""`collect restore`: reads a backup on this host, and hands its tasks to a mesh. The private key stays here."""
+
+import base64
+import datetime as dt
+import sys
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from node.backup.schema import MAX_HISTORIES, MAX_HISTORY, Import, Imported, SharedRecords, TaskHistory
+from node.cli.control import confirm
+from node.cli.failures import OK, PARTLY, USAGE, Failure, clean
+from node.cli.output import facts
+from node.cli.session import DEFAULT, Endpoint, Flag, Many, call
+from node.clock import wall_ms
+
+if TYPE_CHECKING:
+    from node.backup.replay import Replay
+    from node.backup.stores import Store
+    from node.client.client import Client
+
+DIFFERS = "the mesh has or had another task of this name; --prefix restores it under a new name"
+
+
+class Found(NamedTuple):
+    """A task of the backup, or the `tasks` of one bulk submit."""
+
+    label: str
+    tasks: int
+    unfinished: int
+    secrets: set[str]
+    history: TaskHistory
+
+
+def restore(
+    backup: str,
+    /,
+    *,
+    identity: Path,
+    at: str | None = None,
+    task: Many = (),
+    tenant: str | None = None,
+    prefix: str = "",
+    mesh: str | None = None,
+    settings: Flag = False,
+    resume: Flag = False,
+    plan: Flag = False,
+    yes: Flag = False,
+    endpoint: Endpoint = DEFAULT,
+) -> int:
+    """Bring tasks from a backup into a mesh. The command first says what it will do and what is missing, then asks.
+
+    Tasks that the mesh has stay as they are. For example:
+
+        collect restore /mnt/backup --identity backup.key --settings
+        collect restore s3://backups/collect --identity backup.key --at 2h --task orders
+
+    Args:
+        backup: The folder or bucket, as `url` in [backup] of node.toml.
+        identity: The file with the private key.
+        at: A time such as 2026-03-01T12:00:00Z, or an age such as 2h. Default: the end of the backup.
+        task: Only this task, by name, id or a pattern such as "shop-*". Repeat it for several.
+        tenant: Only the tasks of this tenant.
+        prefix: Put this before each name, to get copies. Leaves out tasks without a name.
+        mesh: The mesh whose backup to read, if there are several.
+        settings: Also restore the settings, tenants and access tokens.
+        resume: Let unfinished tasks continue at once. Otherwise they are paused.
+        plan: Only say what would be done.
+        yes: Do not ask.
+    """
+    call(endpoint, lambda client: client.secrets())  # a wrong URL or token shows before the long read
+    replay = _read(backup, mesh, _identities(identity), _time(at))
+    found = list(_chosen(replay, task, tenant, prefix))
+    planned = call(endpoint, lambda client: _send(client, found, plan=True))
+    new = [one for one, answer in zip(found, planned, strict=True) if answer.result == "imported"]
+    _tell(replay, found, planned, endpoint, resume=resume, settings=settings)
+    wrong = _problems(replay.problems + _refusals(found, planned))
+    if not found and not settings:
+        raise Failure("the backup has no such tasks at that time; for a deleted task, give an earlier --at")
+    if not plan and (new or settings):
+        if not yes:
+            confirm("restore?")
+        if settings:
+            _restore_settings(replay, endpoint)
+        done = call(endpoint, lambda client: _send(client, new, resume=resume))
+        wrong |= _problems(_refusals(new, done))
+        counts = _counts(new, done)
+        print(f"tasks restored: {counts['imported'] + counts['exists']:,}")
+    return PARTLY if wrong else OK
+
+
+def _identities(file: Path) -> list[str]:
+    from node.backup.objects import identities_in
+
+    try:
+        return identities_in(file.read_text(encoding="utf-8", errors="replace"))
+    except (OSError, ValueError) as error:
+        why = getattr(error, "strerror", error)
+        raise Failure(
+            f"--identity {file}: {why}; name the file that `collect backup key` wrote", USAGE
+        ) from None
+
+
+def _time(text: str | None) -> int:
+    """Unix milliseconds. Without a time, a day ahead: the clocks of nodes may be fast."""
+    from node.spec.units import duration
+
+    if text is None:
+        return wall_ms() + 86_400_000
+    try:
+        if "-" not in text:
+            return max(0, wall_ms() - int(duration(text) * 1000))
+        if (time := dt.datetime.fromisoformat(text)).tzinfo is not None and 1970 < time.year < 9999:
+            return round(time.timestamp() * 1000)
+    except ValueError:
+        pass
+    raise Failure(
+        f"--at {text}: give a time with its zone, such as 2026-03-01T12:00:00Z, or an age such as 2h", USAGE
+    )
+
+
+def _read(url: str, mesh: str | None, identities: list[str], at_ms: int) -> "Replay":
+    from node.backup.replay import Replay
+    from node.backup.stores import open_store
+
+    try:
+        store = open_store(url)
+        replay = Replay(store, identities, at_ms)
+        replay.read_mesh(_mesh(store, url, mesh))
+    except OSError as error:
+        raise Failure(f"{url} cannot be read: {error.strerror or error}") from None
+    if not replay.last and replay.problems:
+        raise Failure(f"no object can be read; check --identity. {clean(replay.problems[0])}")
+    if not replay.last:
+        raise Failure(f"the backup in {url} begins after that time; give a later --at")
+    return replay
+
+
+def _mesh(store: "Store", url: str, wanted: str | None) -> str:
+    from node.backup.replay import days_of
+
+    meshes = {mesh: days for mesh in store.folders("") if mesh.isalnum() and (days := days_of(store, mesh))}
+    if wanted in meshes or (wanted is None and len(meshes) == 1):
+        return wanted or min(meshes)
+    if not meshes:
+        raise Failure(f"{url} has no backup; give the `url` from [backup] in node.toml", USAGE)
+    lines = [f"{url} has the backups of these meshes; choose one:"]
+    for mesh, days in meshes.items():
+        time = min(store.folders(f"{mesh}/{days[0]}"), default="000000")
+        lines.append(
+            clean(f"  --mesh {mesh}  from {days[0]}T{time[:2]}:{time[2:4]}:{time[4:6]}Z to {days[-1]}")
+        )
+    raise Failure("\n".join(lines), USAGE)
+
+
+def _chosen(replay: "Replay", patterns: Sequence[str], tenant: str | None, prefix: str) -> Iterator[Found]:
+    from node.backup.replay import renamed
+    from state.storage.archive import packed
+
+    for original in replay.histories():
+        name = original.entry.name or ""
+        names = (str(original.id), name, name.partition(".")[0])
+        matches = not patterns or any(fnmatchcase(one, pattern) for one in names for pattern in patterns)
+        if not matches or tenant not in (None, original.entry.tenant) or (prefix and not name):
+            continue
+        try:
+            history = renamed(original, prefix + name) if prefix else original
+        except ValueError:
+            raise Failure(
+                f"--prefix {prefix}: {prefix}{name} is no name for a task; try old-", USAGE
+            ) from None
+        label, unfinished = history.entry.name or str(history.id), history.unfinished()
+        if len(data := packed(list(history.ledger.facts()))) > MAX_HISTORY:
+            replay.problems.append(f"task {label}: its history has more than {MAX_HISTORY >> 20} MiB")
+            continue
+        secrets = {secret for task in unfinished for secret in task.needs.secrets}
+        yield Found(label, history.count(), len(unfinished), secrets, TaskHistory.of(str(history.id), data))
+
+
+async def _send(
+    client: "Client", found: Sequence[Found], *, plan: bool = False, resume: bool = False
+) -> list[Imported]:
+    from state.portions import in_portions
+
+    answers, room = [], 256 << 10
+    for some in in_portions(found, lambda one: len(one.history.facts) + 2 * room // MAX_HISTORIES, room):
+        answers += await import_tasks(client, Import([one.history for one in some], plan=plan, resume=resume))
+    return answers
+
+
+async def import_tasks(client: "Client", request: Import) -> list[Imported]:
+    return await client.request("POST", "/v1/imports", list[Imported], body=msgspec.json.encode(request))
+
+
+def _restore_settings(replay: "Replay", endpoint: Endpoint) -> None:
+    for kind, (_, records) in replay.shared.items():
+        body = msgspec.json.encode(SharedRecords({kind: base64.b64encode(records).decode()}))
+        for changed in _post(endpoint, body):
+            print(f"{changed} restored")
+
+
+def _post(endpoint: Endpoint, body: bytes) -> list[str]:
+    return call(endpoint, lambda client: client.request("POST", "/v1/backup/settings", list[str], body=body))
+
+
+def _tell(
+    replay: "Replay",
+    found: list[Found],
+    planned: list[Imported],
+    endpoint: Endpoint,
+    *,
+    resume: bool,
+    settings: bool,
+) -> None:
+    from node.core.task_view import instant
+
+    new = [one for one, answer in zip(found, planned, strict=True) if answer.result == "imported"]
+    counts, unfinished = _counts(found, planned), sum(one.unfinished for one in new)
+    there = {secret.name for secret in call(endpoint, lambda client: client.secrets())}
+    secrets = ", ".join(sorted({name for one in new for name in one.secrets} - there))
+    then = "they continue at once" if resume else "they wait for `collect resume`"
+    ends = {
+        f"node {node}": instant(min(last.until_ms, replay.at_ms))
+        for node, last in sorted(replay.last.items())
+    }
+    lines = {
+        "tasks to restore": counts["imported"],
+        "such as": ", ".join(one.label for one in new[:5]) or None,
+        "unfinished": f"{unfinished:,}; {then}" if unfinished else None,
+        "in the mesh already": counts["exists"] or None,
+        "missing secrets": f"{secrets}; store them with `collect secrets set`" if secrets else None,
+        "settings and tokens": "to restore" if settings else "left out; --settings restores them",
+    }
+    print(facts({clean(node): f"read until {end}" for node, end in ends.items()} | lines), flush=True)
+
+
+def _counts(found: list[Found], answers: list[Imported]) -> Counter[str]:
+    counts = Counter[str]()
+    for one, answer in zip(found, answers, strict=True):
+        counts[answer.result] += one.tasks
+    return counts
+
+
+def _refusals(found: list[Found], answers: list[Imported]) -> list[str]:
+    pairs = zip(found, answers, strict=True)
+    return [
+        f"task {one.label}: {answer.reason or DIFFERS}"
+        for one, answer in pairs
+        if answer.result in ("differs", "refused")
+    ]
+
+
+def _problems(problems: list[str]) -> bool:
+    for problem in problems:
+        print(f"warning: {clean(problem)}", file=sys.stderr)
+    return bool(problems)

@@ -1,0 +1,110 @@
+"""A mesh of three is killed under load. A new mesh gets its tasks as they were at one instant."""
+
+import asyncio
+import json
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.backup.objects import new_keys
+from node.backup.schema import BackupStatus
+from node.cli.app import run
+from node.cli.failures import OK, PARTLY
+from node.client.client import Client
+from node.clock import wall_ms
+from node.core.task_view import instant
+from tests.node.running import RunningNode, over, ready
+from tests.scenarios.mesh import Mesh, until, written
+
+pytestmark = pytest.mark.processes
+
+SHORT = {"source": {"plugin": "bench", "records": 3}, "sink": {"plugin": "discard"}}
+YEARLY = {**SHORT, "schedule": "0 0 1 1 *"}
+ROWS = 30_000
+COPY = {
+    "name": "copy", "source": {"plugin": "jsonl", "path": "rows.jsonl"}, "sink": {"plugin": "jsonl", "path": "out"},
+    "limits": {"rate": 100},
+}  # fmt: skip
+
+
+async def _load(client: Client, sent: list[tuple[int, Any]]) -> None:
+    """`sent`: when each request began, and its tasks."""
+    while True:
+        sent.append((wall_ms(), (await client.submit_batch(f"{json.dumps(SHORT)}\n".encode() * 10)).ids))
+        await asyncio.sleep(0.3)
+
+
+async def _backed_up(client: Client) -> None:
+    """Wait until all three nodes say that the backup has what happened until now."""
+    since = time.monotonic()
+
+    async def has() -> bool:
+        waited = time.monotonic() - since
+        found = await client.request("GET", "/v1/backup", list[BackupStatus])
+        return sum(one.lag_s is not None and one.lag_s + 0.1 < waited for one in found) == 3
+
+    await until(has, "the backup catches up", 120, 0.3)
+
+
+async def _priorities(client: Client) -> dict[str | None, int]:
+    return {task.name: task.priority async for task in client.all_tasks(name="t*")}
+
+
+async def test_a_killed_mesh_is_restored_to_an_instant(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    mesh, keys, backup = Mesh(tmp_path), new_keys(), tmp_path / "backup"
+    backup.mkdir()
+    (tmp_path / "key").write_text(keys.identity)
+    mesh.config.write_text(
+        f'{mesh.config.read_text()}[backup]\nurl = "backup"\nrecipients = ["{keys.recipient}"]\n'
+    )
+    (mesh.root / "rows.jsonl").write_text("".join(f'{{"n": {n}}}\n' for n in range(ROWS)))
+    truth = {f"t{n}": n for n in range(10)}
+    sent: list[tuple[int, Any]] = []
+    async with mesh, Client([node.url for node in mesh.nodes]) as client:
+        load = asyncio.create_task(_load(client, sent))
+        await client.submit(COPY)
+        for name, priority in truth.items():
+            await client.patch((await client.submit({**YEARLY, "name": name})).id, {"priority": priority})
+        await written(mesh.nodes[0], "copy", 1)
+
+        async def stewards_know() -> bool:
+            return await _priorities(client) == truth
+
+        await until(stewards_know, "the stewards know all changes")
+        before = {task.id async for task in client.all_tasks()}
+        await _backed_up(client)
+        at_ms = wall_ms() - 1
+        await client.delete("t1")
+        await client.patch("t2", {"priority": 9})
+        await client.submit({**YEARLY, "name": "too-late"})
+        await _backed_up(client)
+        load.cancel()
+        await asyncio.gather(load, return_exceptions=True)
+
+    with closing(RunningNode(mesh.root, "new")) as new:
+        await ready(new.app)
+        restore = f"restore {backup} --identity {tmp_path}/key --url {new.url} --at {instant(at_ms)}".split()
+        assert await asyncio.to_thread(run, [*restore, "--yes"]) == OK
+        async with Client([new.url]) as client:
+            assert await _priorities(client) == truth
+            restored = {task.id async for task in client.all_tasks()}
+            assert before <= restored
+            assert restored.isdisjoint(task for began, ids in sent if began > at_ms for task in ids)
+            assert (await client.patch("copy", {"limits": {"rate": 1e9}})).state == "paused"
+            await client.control("copy", "resume")
+            assert (await over(client, "copy")).state == "succeeded"
+        lines = [line for part in mesh.root.glob("out/*.jsonl") for line in part.read_text().splitlines()]
+        assert sorted(json.loads(line)["n"] for line in lines) == list(range(ROWS))
+
+        lost, damaged, *_ = sorted(backup.rglob("000001.age"))
+        lost.unlink()
+        damaged.write_bytes(damaged.read_bytes()[:-1])
+        assert await asyncio.to_thread(run, [*restore, "--plan"]) == PARTLY
+    said = capsys.readouterr().err
+    assert f"{lost.relative_to(backup)} is missing" in said
+    assert f"{damaged.relative_to(backup)} is damaged" in said
