@@ -22,7 +22,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     if flags.join is not None and argv is None:
         os.environ[JOIN] = flags.join
         os.execv(sys.executable, without_token(sys.orig_argv))  # noqa: S606 -- this program again
-    if flags.init or flags.check or flags.new_key:
+    if flags.init or flags.check or flags.verify or flags.new_key:
         sys.exit(run_setup(flags, os.environ))
     try:
         config = load(flags.config, os.environ, flags.settings)

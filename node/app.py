@@ -50,6 +50,7 @@ from node.runtime.storage import Storage
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import ACCESS_FILE, AccessTokens
 from node.security.audit_heads import HEADS_FILE, AuditHeads
+from node.security.data_keys import DataKeys
 from node.security.keyring import KeyRing
 from node.security.keys import boot_floor, load_keys, next_boot, raise_boot
 from node.security.roster import ROSTER_FILE, Roster
@@ -115,10 +116,9 @@ class App:
         self.me, self.roster = keys.id, roster
         registry, rules = Registry.installed(), NetworkRules(**msgspec.structs.asdict(config.network))
         roots = roots_of(config)
-        secrets = Secrets(data.path / "secrets")
         self.access, audit_heads = _load_commons(data.path)
 
-        storage = Storage(data.path, salvage=self._salvage)
+        secrets, storage = _open_data(config, salvage=self._salvage)
         self.core = _new_core(config, keys.id, boot, registry, storage, founded=start.founded)
         self.events = EventStream()
         self.driver = CoreDriver(
@@ -378,6 +378,23 @@ class App:
         end = boottime() + within
         while self.core.executor.running and boottime() < end:
             await asyncio.sleep(0.02)
+
+
+def _open_data(config: Config, *, salvage: bool) -> tuple[Secrets, Storage]:
+    """The secrets and the state, encrypted as the configuration says now."""
+    data = config.node.data_dir
+    keys = DataKeys(data, config.encryption)
+    keys.save()
+    secrets, storage = (
+        Secrets(data / "secrets", cipher=keys.secrets),
+        Storage(data, salvage=salvage, cipher=keys.state),
+    )
+    if config.encryption.key:
+        secrets.encrypt_all()
+    if keys.stale:
+        storage.rewrite()
+        keys.rewritten()
+    return secrets, storage
 
 
 def _load_commons(folder: Path) -> tuple[AccessTokens, AuditHeads]:

@@ -4,6 +4,7 @@ It reads the configured files and folders and changes nothing. It opens no port 
 the node may be running.
 """
 
+import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from node.api.certificate import TlsError, load_tls
 from node.config.config import Config
 from node.files import CannotStart, require_usable
 from node.membership.bootstrap import two_meshes
+from node.security.data_keys import DataKeys
 from node.security.join_tokens import BadToken, parse_token
 from node.security.keys import BadKey, read_cluster_key
 
@@ -26,6 +28,7 @@ def obstacles(config: Config, join: str | None) -> list[str]:
         lambda: http.token_file and read_token(http.token_file),
         lambda: http.tls_cert and http.tls_key and load_tls(http.tls_cert, http.tls_key),
         lambda: _require_one_mesh(join, config.mesh.key_file),
+        lambda: _require_key(config),
     ]
     problems = []
     for check in checks:
@@ -34,6 +37,14 @@ def obstacles(config: Config, join: str | None) -> list[str]:
         except REFUSALS as error:
             problems.append(str(error))
     return problems
+
+
+def _require_key(config: Config) -> None:
+    """Only the service gets a credential of systemd, so that is not checked."""
+    keys = config.encryption
+    if not any(key.startswith("credential:") for key in (keys.key, keys.old_key)):
+        with contextlib.suppress(OSError):  # `require_usable` tells of it
+            DataKeys(config.node.data_dir, keys)
 
 
 def _require_one_mesh(join: str | None, key_file: Path | None) -> None:

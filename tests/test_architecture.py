@@ -30,7 +30,7 @@ ROOMS = (
 LAYERS = {
     "gossip": ("gossip", "msgspec"),
     "sharding": ("sharding", "gossip", "msgspec", "xxhash"),
-    "state": ("state", "sharding", "gossip", "pycrdt", "pyroaring", "msgspec", "xxhash"),
+    "state": ("state", "sharding", "gossip", "cryptography", "pycrdt", "pyroaring", "msgspec", "xxhash"),
     "plugins": (
         "plugins", "msgspec", "aiohttp", "aiormq", "asyncmy", "asyncpg", "bson", "jmespath", "obstore", "pamqp",
         "pyarrow", "pymongo", "redis", "yarl",

@@ -1,4 +1,4 @@
-"""The command line of `collect-node`: its flags, and those that end at once: `--init`, `--check` and `--new-key`."""
+"""The command line of `collect-node`: its flags, and those that end at once: `--init`, `--check` and others."""
 
 import argparse
 import os
@@ -35,7 +35,7 @@ HELP = {
 class Flags(msgspec.Struct, frozen=True, kw_only=True):
     """The parsed flags. `settings`: "section.key" -> value, for `node.config.config.load`.
 
-    `init`, `check` and `new_key`: call `run_setup` and exit instead of starting a node.
+    `init`, `check`, `verify` and `new_key`: call `run_setup` and exit instead of starting a node.
     """
 
     config: Path | None = None
@@ -44,6 +44,7 @@ class Flags(msgspec.Struct, frozen=True, kw_only=True):
     join_file: Path | None = None
     init: bool = False
     check: bool = False
+    verify: bool = False
     new_key: Path | None = None
     salvage: bool = False
 
@@ -63,6 +64,7 @@ def parse(argv: Sequence[str]) -> Flags:
         join_file=given.join_file,
         init=given.init,
         check=given.check,
+        verify=given.verify,
         new_key=given.new_key,
         salvage=given.salvage,
     )
@@ -87,7 +89,7 @@ def without_token(command: Sequence[str]) -> list[str]:
 
 
 def run_setup(flags: Flags, environ: Mapping[str, str]) -> int:
-    """Carry out `--init`, `--new-key` or `--check` and return the exit code. Prints every mistake in the
+    """Carry out `--init`, `--new-key`, `--verify` or `--check` and return the exit code. Prints every mistake in the
     configuration.
     """
     if flags.init:
@@ -106,11 +108,28 @@ def run_setup(flags: Flags, environ: Mapping[str, str]) -> int:
         print(error)
         print(_count(len(error.items)))
         return 1
+    if flags.verify:
+        return _verify(config.node.data_dir)
     from node.check import obstacles
 
     found = obstacles(config, join_token(flags, environ))
     print(*found, sep="\n", end="\n" if found else "")
     print(f"{config.source or 'configuration (no file)'}: {_count(len(found)) if found else 'ok'}")
+    return 1 if found else 0
+
+
+def _verify(data: Path) -> int:
+    from state.storage.check import damage_in
+    from state.storage.log import Unreadable
+
+    try:
+        found = list(damage_in(data / "log", data / "archive.sqlite"))
+    except (OSError, Unreadable) as error:
+        print(f"{data} cannot be checked: {error}")
+        return 1
+    print(
+        *found, "`collect-node --salvage` starts with the intact parts" if found else f"{data}: ok", sep="\n"
+    )
     return 1 if found else 0
 
 
@@ -159,6 +178,7 @@ def build_parser() -> argparse.ArgumentParser:
     add("--join-file", type=Path, metavar="FILE", help="file with the token; - reads it from standard input")
     add("--init", action="store_true", help="write a commented node.toml and exit")
     add("--check", action="store_true", help="list every mistake in the configuration and exit")
+    add("--verify", action="store_true", help="look for damage in log and archive and exit; needs no key")
     add("--new-key", type=Path, metavar="FILE", help="write a key for a new mesh and exit")
     add("--salvage", action="store_true", help="start with the readable part of a damaged log or archive")
     add("--version", action=_Version, nargs=0, help="show the version and exit")

@@ -143,6 +143,7 @@ async def _plugins(checked: "Checked", config: "Config") -> AsyncIterator["JobPl
     from node.execution.plugins import JobPlugins, PluginHost
     from node.execution.roots import roots_of
     from node.execution.secrets import Secrets
+    from node.security.data_keys import secrets_cipher
     from node.spec.effective import lower_bound
     from plugins.api import Range, Since
     from plugins.http.session import Web
@@ -157,7 +158,7 @@ async def _plugins(checked: "Checked", config: "Config") -> AsyncIterator["JobPl
     host = PluginHost(
         registry=Registry.installed(),
         roots=roots_of(config),
-        secrets=Secrets(config.node.data_dir / "secrets"),
+        secrets=Secrets(config.node.data_dir / "secrets", cipher=secrets_cipher(config)),
         metrics=Tally().for_plugin,
         clock=time.time,
         monotonic=time.monotonic,

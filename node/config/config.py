@@ -47,6 +47,9 @@ KEYS: dict[str, v.Parser] = {
     "state.retention": v.period(60.0),
     "state.region_takeover": v.period(1.0),
     "state.audit_retention": v.period(60.0),
+    "encryption.key": v.key_source,
+    "encryption.old_key": v.key_source,
+    "encryption.state": v.flag,
     "backup.url": v.folder_or_bucket,
     "backup.recipients": v.recipients,
     "backup.keep": v.period(86_400.0),
@@ -125,6 +128,20 @@ class StateConfig(msgspec.Struct, frozen=True, kw_only=True):
     audit_retention: float = 90 * 86_400.0
 
 
+class EncryptionConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """`key`, `old_key`: where the key of the data directory comes from. `state`: also encrypt log and archive."""
+
+    key: str = ""
+    old_key: str = ""
+    state: bool = False
+
+    @property
+    def files(self) -> list[Path]:
+        return [
+            Path(key.removeprefix("file:")) for key in (self.key, self.old_key) if key.startswith("file:")
+        ]
+
+
 class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
     """`url`: a folder or a bucket; empty for no backup. `recipients`: public keys of age. `keep`: seconds."""
 
@@ -178,6 +195,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     mesh: MeshConfig
     gossip: GossipConfig
     state: StateConfig
+    encryption: EncryptionConfig
     backup: BackupConfig
     resources: ResourcesConfig
     roots: dict[str, RootConfig]
@@ -239,6 +257,8 @@ def _conflicts(values: Mapping[str, Any], entries: Mapping[str, Entry]) -> list[
     for one, other in (("http.tls_cert", "http.tls_key"), ("http.tls_key", "http.tls_cert")):
         if values.get(one) and not _given(entries, other):
             mistakes.append(item(one, f"needs {other} as well"))
+    if values.get("encryption.state") and not _given(entries, "encryption.key"):
+        mistakes.append(item("encryption.state", "needs encryption.key as well"))
     if values.get("backup.url") and not ("backup.recipients" in entries and entries["backup.recipients"].raw):
         mistakes.append(item("backup.url", "needs backup.recipients as well; `collect backup key` makes one"))
     bind = values.get("http.bind", Address("127.0.0.1", 8700))
@@ -295,6 +315,7 @@ def _build(source: Path | None, values: Mapping[str, Any], cwd: Path) -> Config:
         mesh=MeshConfig(**section("mesh")),
         gossip=GossipConfig(**section("gossip")),
         state=StateConfig(**section("state")),
+        encryption=EncryptionConfig(**section("encryption")),
         backup=BackupConfig(**section("backup")),
         resources=ResourcesConfig(**resources),
         roots=_roots(section("roots"), cwd),

@@ -269,6 +269,15 @@ def folder(raw: Any, base: Path) -> Path:
     return value
 
 
+def key_source(raw: Any, base: Path) -> str:
+    """Parse `file:PATH`, `credential:NAME` of systemd, or `command:LINE` for a shell. Empty: none."""
+    parse = text(
+        r"((file|command):[^\0]+|credential:[\w.-]+)?", '"file:PATH", "credential:NAME" or "command:LINE"'
+    )
+    kind, _, place = parse(raw, base).partition(":")
+    return f"file:{path(place, base)}" if kind == "file" else str(raw)
+
+
 def folder_or_bucket(raw: Any, base: Path) -> str:
     """The folder need not exist: a share that is away must not keep a node from starting."""
     if not isinstance(raw, str) or ("://" in raw and not re.fullmatch(r"s3://[\w.-]+(/\S*)?", raw)):

@@ -83,7 +83,13 @@ class FolderRoots:
 def roots_of(config: "Config") -> FolderRoots:
     """The roots of a node with this configuration. The keys of its API, mesh and stores are closed to tasks."""
     passwords = (store.password_file for store in config.stores.values())
-    keys = (*passwords, config.http.token_file, config.http.tls_key, config.mesh.key_file)
+    keys = (
+        *passwords,
+        config.http.token_file,
+        config.http.tls_key,
+        config.mesh.key_file,
+        *config.encryption.files,
+    )
     return FolderRoots({name: root.path for name, root in config.roots.items()}, filter(None, keys))
 
 

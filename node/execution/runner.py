@@ -120,6 +120,7 @@ class Runner:
             roots={name: str(folder) for name, folder in roots.folders().items()},
             private=list(map(str, roots.private)),
             secrets=None if secrets.folder is None else str(secrets.folder),
+            data_keys=secrets.cipher.keys,
             network=network.arguments,
             programs=programs or {},
             cadence=cadence,

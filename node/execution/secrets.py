@@ -2,7 +2,8 @@
 stored.
 
 A spec contains only `{secret = "NAME"}`. The value comes from the environment variable `COLLECT_SECRET_NAME`,
-or from the file `secrets/NAME` in the data directory. Only the owner may be able to read that file.
+or from the file `secrets/NAME` in the data directory. Only the owner may be able to read that file. The node
+encrypts what it writes there.
 
 A secret may be bound to hosts. They stand in `COLLECT_SECRET_NAME__HOSTS`, or in the file `secrets/NAME.hosts`.
 """
@@ -21,6 +22,7 @@ from urllib.parse import quote, quote_plus
 
 from plugins.api import Permanent, Retryable
 from plugins.options import MASK
+from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.durable import replace_file
 
 PREFIX = "COLLECT_SECRET_"
@@ -34,8 +36,10 @@ TELLING = 4
 class Secrets:
     """The secrets of one node. `folder`: `<data dir>/secrets`; None: use only the environment."""
 
-    def __init__(self, folder: Path | None, environment: Mapping[str, str] | None = None) -> None:
-        self.folder = folder
+    def __init__(
+        self, folder: Path | None, environment: Mapping[str, str] | None = None, *, cipher: Cipher = PLAIN
+    ) -> None:
+        self.folder, self.cipher = folder, cipher
         self._environment = os.environ if environment is None else environment
 
     def names(self) -> frozenset[str]:
@@ -74,7 +78,7 @@ class Secrets:
             )
         value = self._environment.get(PREFIX + name)
         if value is None and self.folder is not None:
-            value = _read(self.folder / name, name)
+            value = _read(self.folder / name, name, self.cipher)
         if not value:
             raise _refusal(
                 f"secret {name!r}: this node has no value for it; set the environment variable {PREFIX}{name} "
@@ -107,7 +111,16 @@ class Secrets:
             bound.unlink(missing_ok=True)
         else:
             replace_file(bound, "".join(f"{host}\n" for host in hosts).encode())
-        replace_file(self.folder / name, value.encode())
+        replace_file(self.folder / name, self.cipher.encrypt(value.encode()))
+
+    def encrypt_all(self) -> None:
+        """Encrypt all files with the newest key. Links and files on a read-only mount stay as they are."""
+        assert self.folder is not None
+        for name in self.names():
+            path = self.folder / name
+            with contextlib.suppress(OSError, Retryable):
+                if not path.is_symlink() and (value := _read(path, name, self.cipher)):
+                    replace_file(path, self.cipher.encrypt(value.encode()))
 
     def delete(self, name: str) -> bool:
         """Remove the secret from the data directory. Returns whether it was there. Raises OSError."""
@@ -122,14 +135,16 @@ def valid_name(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
-def _read(path: Path, name: str) -> str | None:
+def _read(path: Path, name: str, cipher: Cipher) -> str | None:
     try:
         mode = stat.S_IMODE(path.stat().st_mode)
         if mode & 0o077:
             raise _refusal(
                 f"secret {name!r}: other users can read secrets/{name} (mode {mode:04o}); run chmod 600 on it"
             )
-        return path.read_text(encoding="utf-8").rstrip("\r\n")
+        return cipher.decrypt(path.read_bytes()).decode().rstrip("\r\n")
+    except Undecryptable as error:
+        raise _refusal(f"secret {name!r}: {error}; check encryption.key, or store the secret again") from None
     except FileNotFoundError:
         return None
     except (OSError, UnicodeDecodeError) as error:

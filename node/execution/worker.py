@@ -43,6 +43,7 @@ from node.execution.worker_protocol import (
 from node.tuning import tune_interpreter
 from plugins.http.session import Web
 from plugins.net import NetworkRules
+from state.storage.cipher import Cipher
 
 TICK = 0.25
 """Seconds between two checks of deadlines and slow sources."""
@@ -131,7 +132,7 @@ class Link(asyncio.Protocol):
             roots=FolderRoots(
                 {name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private)
             ),
-            secrets=Secrets(Path(setup.secrets) if setup.secrets else None),
+            secrets=Secrets(Path(setup.secrets) if setup.secrets else None, cipher=Cipher(setup.data_keys)),
             metrics=self._tally.for_plugin,
             clock=time.time,
             monotonic=time.monotonic,

@@ -36,6 +36,7 @@ class Setup(msgspec.Struct, frozen=True, array_like=True, tag=0):
     secrets: str | None
     network: dict[str, Any]
     cadence: Cadence
+    data_keys: tuple[bytes, ...] = ()
     programs: dict[str, Program] = {}
 
 

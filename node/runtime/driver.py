@@ -27,6 +27,7 @@ from state.replay import Behind
 from state.replication.messages import Append, Resend, Send, SendBase, Settled
 from state.snapshot import BadBase
 from state.storage.archive import REMEDY, Rotten
+from state.storage.cipher import Undecryptable
 from state.storage.log import Damaged, Location, Unreadable
 
 log = get_logger(__name__)
@@ -88,6 +89,9 @@ class CoreDriver:
             self.storage.load(self.core.load, self._stalled)
             self._promises = LeaseFile(data / "leases.log", self.core.leases.load)
             self.compactor.begin()
+        except Undecryptable as error:
+            remedy = "put the file data.keys of this node back, or use a new data directory"
+            raise Unreadable(f"the state in {data} cannot be read: {error}; {remedy}") from None
         except (BadBase, Rotten) as error:
             raise Unreadable(f"{data / 'archive.sqlite'} is damaged ({error}); {REMEDY}") from None
         for behind in self.behind():

@@ -17,7 +17,8 @@ from state.replay import Behind, Loader, Name
 from state.snapshot import Kept
 from state.storage.archive import REMEDY, Archive, Rotten, Row, unpacked
 from state.storage.check import rescue
-from state.storage.log import Location, Log, Unreadable
+from state.storage.cipher import PLAIN, Cipher
+from state.storage.log import Location, Log, Unreadable, rewrite_log
 from state.storage.log_files import numbered
 from state.storage.writer import LogWriter
 
@@ -30,9 +31,9 @@ class Storage:
     `on_damage`: called with the number of a log file in which a record cannot be read.
     """
 
-    def __init__(self, data: Path, *, salvage: bool = False) -> None:
+    def __init__(self, data: Path, *, salvage: bool = False, cipher: Cipher = PLAIN) -> None:
         """`salvage`: start without the damaged parts; replicas fill them in. Raises Unreadable, OSError."""
-        self.folder, self._salvage = data / "log", salvage
+        self.folder, self._salvage, self._cipher = data / "log", salvage, cipher
         self.folder.mkdir(parents=True, exist_ok=True)
         path = data / "archive.sqlite"
         if not (salvage or path.exists()) and numbered(self.folder):
@@ -43,13 +44,19 @@ class Storage:
                 path=path,
                 slots=dropped or "all",
             )
-        self.batches = ArchivedBatches(Archive(path))
+        self.batches = ArchivedBatches(Archive(path, cipher))
         self.places = Places()
         self.on_damage: list[Callable[[int], None]] = []
         self.log: Log
         self._writer: LogWriter
         self._loader: Loader[Location]
         self._loop: asyncio.AbstractEventLoop
+
+    def rewrite(self) -> None:
+        """Before `load`: write everything again with the cipher. Raises Unreadable, OSError."""
+        log.info("the encryption has changed; log and archive are rewritten")
+        rewrite_log(self.folder, self._cipher)
+        self.batches.archive.rewrite()
 
     def load(self, apply: Callable[[bytes], Name | None], on_stall: Callable[[OSError | None], None]) -> None:
         """Replay the log through `apply`.
@@ -58,7 +65,7 @@ class Storage:
         Raises Damaged, Unreadable, OSError.
         """
         self._loader = Loader(apply, lambda name, at: self.places.note(*name, at))
-        self.log = Log.open(self.folder, self._record, salvage=self._salvage)
+        self.log = Log.open(self.folder, self._record, salvage=self._salvage, cipher=self._cipher)
         self._writer = LogWriter(self.log, lambda error: self.post(on_stall, error))
         if (torn := self.log.torn) is not None:
             log.warning(

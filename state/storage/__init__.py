@@ -4,7 +4,8 @@
     log_files  the manifest: which files belong to the log
     writer     a thread that appends to the log and syncs once for many records
     archive    snapshots and finished batches, in SQLite
+    cipher     encrypts records and rows
     check      finds damage in the log and the archive, and repairs the archive
 
-It may import what `state` may import, and the standard library.
+It may import what `state` may import, cryptography, and the standard library.
 """

@@ -21,9 +21,12 @@ import msgspec
 from xxhash import xxh3_64_digest
 
 from state.snapshot import Kept
+from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.log import Unreadable
 
 VERSION = 1
+ENCRYPTED = 2
+"""The version of an encrypted archive. Programs that cannot decrypt refuse it."""
 REMEDY = "stop this node and start it with --salvage: it keeps the intact data and fetches the rest from other nodes"
 SCHEMA = """
 create table if not exists base (slot integer primary key, data blob not null, sum blob not null);
@@ -114,8 +117,8 @@ class Archive:
     opened.
     """
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
+    def __init__(self, path: Path, cipher: Cipher = PLAIN) -> None:
+        self.path, self._cipher = path, cipher
         self.counts: dict[int, Counter[tuple[str, str]]] = {}
         self._staged: dict[tuple[int, str], Row] = {}
         self._bases: dict[int, bytes] = {}
@@ -140,14 +143,14 @@ class Archive:
 
     def _begin(self) -> None:
         (version,) = self._writer.execute("pragma user_version").fetchone()
-        if version > VERSION:
+        if version > ENCRYPTED:
             raise Unreadable(
-                f"{self.path} has version {version}; this program reads up to {VERSION}. "
+                f"{self.path} has version {version}; this program reads up to {ENCRYPTED}. "
                 "Start the version that wrote it"
             )
         if version < VERSION:  # a start that is refused for another reason changes nothing
             self._writer.executescript(SCHEMA)
-            self._writer.execute(f"pragma user_version={VERSION}")
+            self._writer.execute(f"pragma user_version={VERSION if self._cipher.plain else ENCRYPTED}")
 
     # ---- writing
 
@@ -171,16 +174,13 @@ class Archive:
         """Makes all staged writes durable. If it raises OSError, they stay staged."""
         with self._lock:
             rows, bases = dict(self._staged), dict(self._bases)
+        encrypt = self._cipher.encrypt
         try:
             self._writer.execute("begin immediate")
-            self._writer.executemany(
-                "insert or replace into base values (?, ?, ?)",
-                ((slot, data, base_sum(slot, data)) for slot, data in bases.items()),
-            )
-            self._writer.executemany(
-                "insert or replace into archived values (?, ?, ?, ?, ?, ?, ?, ?, ?)",
-                ((slot, *_columns(row), row_sum(slot, row)) for (slot, _), row in rows.items()),
-            )
+            for slot, data in bases.items():
+                self._put_base(slot, encrypt(data))
+            for (slot, _), row in rows.items():
+                self._put_row(slot, msgspec.structs.replace(row, data=encrypt(row.data)))
             self._writer.execute("commit")
         except sqlite3.Error as error:
             if self._writer.in_transaction:
@@ -192,6 +192,33 @@ class Archive:
         with self._lock:
             self._staged = {at: row for at, row in self._staged.items() if rows.get(at) is not row}
             self._bases = {slot: data for slot, data in self._bases.items() if bases.get(slot) is not data}
+
+    def _put_base(self, slot: int, data: bytes) -> None:
+        self._writer.execute(
+            "insert or replace into base values (?, ?, ?)", (slot, data, base_sum(slot, data))
+        )
+
+    def _put_row(self, slot: int, row: Row) -> None:
+        values = (slot, *_columns(row), row_sum(slot, row))
+        self._writer.execute("insert or replace into archived values (?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
+
+    def rewrite(self) -> None:
+        """Writes all intact data again with the cipher, and leaves no old page in the file. Raises OSError."""
+        renewed = self._cipher.renewed
+        try:
+            self._writer.execute("begin immediate")
+            for slot, data, sum_ in self._reader.execute(f"select {BASE_COLUMNS}"):
+                if sum_ == base_sum(slot, data):
+                    self._put_base(slot, renewed(data))
+            for slot, *columns, sum_ in self._reader.execute(f"select slot, {ROW_COLUMNS}"):
+                with contextlib.suppress(Rotten):
+                    sound(sum_, row_sum(slot, row := row_of(columns)))
+                    self._put_row(slot, msgspec.structs.replace(row, data=renewed(row.data)))
+            self._writer.execute(f"pragma user_version={VERSION if self._cipher.plain else ENCRYPTED}")
+            for statement in ("commit", "vacuum", "pragma wal_checkpoint(truncate)"):
+                self._writer.execute(statement).fetchall()
+        except sqlite3.Error as error:
+            raise OSError(f"{self.path} cannot be rewritten: {error}") from None
 
     @property
     def staged(self) -> bool:
@@ -234,11 +261,11 @@ class Archive:
     # ---- reading
 
     def bases(self) -> Iterator[bytes]:
-        """The stored snapshots, by slot. Raises Rotten."""
+        """The stored snapshots, by slot. Raises Rotten, Undecryptable."""
         for (slot,) in self._read("select slot from base order by slot"):
             for _, data, sum_ in self._read(f"select {BASE_COLUMNS} where slot = ?", slot):
                 sound(sum_, base_sum(slot, data))
-                yield data
+                yield self._cipher.decrypt(data)
 
     def get(self, slot: int, batch: str) -> Row | None:
         """The row of a batch. Raises Rotten."""
@@ -251,7 +278,10 @@ class Archive:
             return None
         row, sum_ = row_of(found[:-1]), found[-1]
         sound(sum_, row_sum(slot, row))
-        return row
+        try:
+            return msgspec.structs.replace(row, data=self._cipher.decrypt(row.data))
+        except Undecryptable as error:
+            raise Rotten(str(error)) from None
 
     def _stored(self, slot: int, batch: str) -> tuple[Any, ...] | None:
         found = self._read(f"select {ROW_COLUMNS} where slot = ? and batch = ?", slot, batch)

@@ -22,7 +22,9 @@ from state.storage.archive import (
     sound,
     unpacked,
 )
-from state.storage.log import Log
+from state.storage.cipher import is_encrypted
+from state.storage.log import HEADER_SIZE, Log
+from state.storage.log_files import missing_files
 
 BASE = ""
 """Used in place of a batch name for the snapshot of a slot."""
@@ -75,7 +77,8 @@ def audit(path: Path, after: tuple[int, str], limit: int) -> Audit:
 def bad_bases(db: sqlite3.Connection) -> Iterator[Damage]:
     for slot, data, sum_ in db.execute(f"select {BASE_COLUMNS}"):
         try:
-            bases.decode(data)
+            if not is_encrypted(data):
+                bases.decode(data)
             sound(sum_, base_sum(slot, data))
         except (bases.BadBase, Rotten, TypeError) as error:
             yield Damage(slot, BASE, str(error))
@@ -100,7 +103,8 @@ def _bad_row(slot: int, columns: tuple[Any, ...]) -> str:
     """Why the row is damaged. Empty if it is intact."""
     try:
         row = row_of(columns[:-1])
-        unpacked(row.data)
+        if not is_encrypted(row.data):
+            unpacked(row.data)
         sound(columns[-1], row_sum(slot, row))
     except (Rotten, TypeError) as error:
         return str(error)
@@ -151,6 +155,27 @@ def scrub(log: Log, number: int, pause: Callable[[], None]) -> tuple[int, list[D
         if next_intact is None:
             return len(scan.data), ranges
         scan.end = next_intact
+
+
+def damage_in(folder: Path, archive: Path) -> Iterator[str]:
+    """What is wrong with the log and the archive of a stopped node. Needs no key. Raises Unreadable, OSError."""
+    log = Log(folder)
+    for number in missing_files(folder, HEADER_SIZE):
+        yield f"file {number} of {folder} is missing"
+    files = numbers(log)
+    for number in files:
+        size, ranges = scrub(log, number, lambda: None)
+        for path, offset, end in ranges:
+            if not (number == files[-1] and end == size and _torn(log, number, offset)):
+                yield f"{path} is damaged from byte {offset} to {end}"
+    for slot, batch, why in audit(archive, (-1, ""), -1).damaged:
+        yield f"{archive} is damaged at slot {slot} {batch}: {why}"
+
+
+def _torn(log: Log, number: int, offset: int) -> bool:
+    scan = log.scan(number)
+    scan.end = offset
+    return scan.torn()
 
 
 def rescue(path: Path) -> list[int] | None:

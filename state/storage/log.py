@@ -16,6 +16,7 @@ damaged file is kept as `*.damaged`. This can leave a gap in an author's sequenc
 missing envelopes from other replicas.
 """
 
+import contextlib
 import os
 import struct
 from collections.abc import Callable, Iterator, Sequence
@@ -24,7 +25,8 @@ from typing import NamedTuple
 
 import xxhash
 
-from state.storage.durable import sync_folder
+from state.storage.cipher import PLAIN, Cipher, Undecryptable
+from state.storage.durable import replace_file, sync_folder
 from state.storage.log_files import missing_files, numbered, shrink_manifest, write_manifest
 
 MAGIC = b"CMLOG\x00"
@@ -156,11 +158,25 @@ class _Scan:
         return None
 
 
+def rewrite_log(folder: Path, cipher: Cipher) -> None:
+    """Writes all intact records of a closed log again, with this cipher. Damage stays. Raises Unreadable, OSError."""
+    for number, path in numbered(folder):
+        scan, parts, done = _Scan(number, path), list[bytes](), 0
+        while True:
+            for offset, kind, payload in scan.records():
+                parts += scan.data[done:offset], frame(payload and cipher.renewed(payload), kind)
+                done = offset + _RECORD.size + len(payload)
+            if (found := scan.resume(scan.end)) is None:
+                break
+            scan.end = found
+        replace_file(path, b"".join([*parts, scan.data[done:]]))
+
+
 class Log:
     """An open log. One thread appends and syncs; `read` may be called from another."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, folder: Path, cipher: Cipher = PLAIN) -> None:
+        self.folder, self._cipher = folder, cipher
         self.torn: Torn | None = None
         self.salvaged: list[Damaged] = []
         self._fd = -1
@@ -171,15 +187,20 @@ class Log:
 
     @classmethod
     def open(
-        cls, folder: Path, on_record: Callable[[bytes, Location], None], *, salvage: bool = False
+        cls,
+        folder: Path,
+        on_record: Callable[[bytes, Location], None],
+        *,
+        salvage: bool = False,
+        cipher: Cipher = PLAIN,
     ) -> "Log":
         """Reads every record, oldest first, and prepares to append.
 
         Raises Damaged if the log is damaged and `salvage` is not set; nothing is changed then. Raises
-        Unreadable for a later version, and OSError.
+        Unreadable for a later version, Undecryptable and OSError.
         """
         folder.mkdir(parents=True, exist_ok=True)
-        log = cls(folder)
+        log = cls(folder, cipher)
         for number in missing_files(folder, HEADER_SIZE):
             damaged = Damaged(log._path(number), 0, "the file is missing", 0)
             if not salvage:
@@ -203,7 +224,7 @@ class Log:
         for offset, kind, payload in scan.records():
             if kind == ENVELOPE:
                 count += 1
-                on_record(payload, Location(scan.number, offset))
+                on_record(self._cipher.decrypt(payload), Location(scan.number, offset))
         if scan.complete():
             return count
         if not (last and scan.torn() and self._nothing_intact_after(scan)):
@@ -307,7 +328,7 @@ class Log:
         at = self._size
         parts = []
         for payload in payloads:
-            part = frame(payload)
+            part = frame(self._cipher.encrypt(payload))
             locations.append(Location(self._number, at))
             at += len(part)
             parts.append(part)
@@ -338,7 +359,8 @@ class Log:
             if length <= MAX_RECORD:
                 payload = os.pread(fd, length, location.offset + _RECORD.size)
                 if len(payload) == length and _checksum(kind, payload) == checksum:
-                    return payload
+                    with contextlib.suppress(Undecryptable):
+                        return self._cipher.decrypt(payload)
         raise Damaged(self._path(location.file), location.offset, "checksum", 0)
 
     def files(self) -> dict[int, int]:

@@ -8,12 +8,19 @@ import pytest
 
 from node.cli.app import run
 from node.cli.failures import FAILED, OK, USAGE
+from node.security.data_keys import secrets_cipher
 from tests.node.running import RunningNode
 
 CANARY = "canary-0b6e"
 HOSTS = ("--host", "api.example.com", "--host", "*.example.org")
 
 Capture = pytest.CaptureFixture[str]
+
+
+def stored(node: RunningNode, name: str) -> str:
+    data = (node.app.config.node.data_dir / "secrets" / name).read_bytes()
+    assert CANARY.encode() not in data
+    return secrets_cipher(node.app.config).decrypt(data).decode()
 
 
 def piped(monkeypatch: pytest.MonkeyPatch, text: str, *argv: str) -> int:
@@ -26,7 +33,7 @@ def test_a_piped_secret_is_stored_listed_and_deleted(
 ) -> None:
     assert piped(monkeypatch, f"{CANARY}\n", "set", "PIPED", *HOSTS) == OK
     assert mesh.app.health.facts().bindings["PIPED"] == ("api.example.com", "*.example.org")
-    assert (mesh.app.config.node.data_dir / "secrets" / "PIPED").read_text() == CANARY
+    assert stored(mesh, "PIPED") == CANARY
     assert run(["secrets", "list"]) == OK
     assert run(["secrets", "delete", "PIPED"]) == OK
     assert run(["secrets", "delete", "PIPED"]) == FAILED
@@ -70,4 +77,4 @@ def test_a_typed_value_is_not_shown(mesh: RunningNode) -> None:
         shown += process.stdout.read()
     assert b"stored" in shown
     assert CANARY.encode() not in shown
-    assert (mesh.app.config.node.data_dir / "secrets" / "TYPED").read_text() == CANARY
+    assert stored(mesh, "TYPED") == CANARY

@@ -1,0 +1,129 @@
+"""The keys with which a node encrypts its data directory. They lie there, wrapped by the key of the operator.
+
+Each new key of the operator brings a new data key. The order of a change lets a start be interrupted at any moment:
+the keys are saved, then log and archive are rewritten, then that is noted. Earlier data keys stay for what was damaged
+at that time.
+"""
+
+import os
+import subprocess
+from pathlib import Path
+
+import msgspec
+
+from node.config.config import Config, EncryptionConfig
+from node.files import CannotStart
+from state.storage.cipher import Cipher, Undecryptable, is_encrypted
+from state.storage.durable import replace_file
+
+FILE = "data.keys"
+SHORTEST = 32
+"""Characters of the operator's key. It must be random: nothing slows down the guessing of a password."""
+COMMAND_TIMEOUT = 60
+
+
+class _Stored(msgspec.Struct, kw_only=True):
+    """`state`: the key of all of log and archive, counted from 1. 0: they are plain. -1: they are being rewritten."""
+
+    version: int = 1
+    keys: list[bytes] = []
+    state: int = 0
+
+
+class DataKeys:
+    """Reads the keys, and changes nothing. Raises CannotStart, OSError.
+
+    `secrets`, `state`: the cipher for secrets, and that for log and archive. `stale`: these two must be rewritten.
+    """
+
+    def __init__(self, data: Path, config: EncryptionConfig) -> None:
+        self._path = data / FILE
+        self._wrapper = Cipher([read_key("encryption.key", config.key)] if config.key else [])
+        self._stored, self._new = self._read(config)
+        keys = self._stored.keys
+        if self._new:
+            keys.append(os.urandom(32))
+        self.secrets, self.state = Cipher(keys), Cipher(keys, plain=not config.state)
+        self._wanted = len(keys) if config.state else 0
+        self.stale = self._stored.state != self._wanted
+
+    def _read(self, config: EncryptionConfig) -> tuple[_Stored, bool]:
+        """The keys, and whether the key of the operator is new."""
+        if not self._path.exists():
+            return _Stored(), True
+        data = self._path.read_bytes()
+        try:
+            plain, new = self._wrapper.decrypt(data), bool(config.key) != is_encrypted(data)
+        except Undecryptable:
+            plain, new = self._by_old_key(data, config), True
+        try:
+            return msgspec.msgpack.decode(plain, type=_Stored), new
+        except ValueError:
+            raise CannotStart(
+                f"{self._path} is damaged; put a copy back, or use a new data directory"
+            ) from None
+
+    def _by_old_key(self, data: bytes, config: EncryptionConfig) -> bytes:
+        try:
+            return Cipher([read_key("encryption.old_key", config.old_key)] if config.old_key else []).decrypt(
+                data
+            )
+        except Undecryptable as error:
+            raise CannotStart(
+                f"{self._path} cannot be opened: {error}. Name the key that this node used last in encryption.key; "
+                "to change the key, name the last one in encryption.old_key"
+            ) from None
+
+    def save(self) -> None:
+        """Call it before anything is encrypted."""
+        if self._new or self.stale:
+            self._write(-1 if self.stale else self._wanted)
+
+    def rewritten(self) -> None:
+        self._write(self._wanted)
+
+    def _write(self, state: int) -> None:
+        self._stored.state = state
+        replace_file(self._path, self._wrapper.encrypt(msgspec.msgpack.encode(self._stored)))
+
+
+def secrets_cipher(config: Config) -> Cipher:
+    """For a command on the host of a node. If the keys are out of its reach, only the use of a secret fails."""
+    try:
+        return DataKeys(config.node.data_dir, config.encryption).secrets
+    except (CannotStart, OSError):
+        return Cipher()
+
+
+def read_key(field: str, source: str) -> bytes:
+    """`source`: see `node.config.values.key_source`. Raises CannotStart."""
+    kind, _, place = source.partition(":")
+    try:
+        key = {"file": _from_file, "credential": _from_systemd, "command": _from_command}[kind](place).strip()
+    except OSError as error:
+        raise CannotStart(f"{field}: the {kind} gives no key: {error}") from None
+    if len(key) < SHORTEST:
+        raise CannotStart(
+            f"{field}: the {kind} gives {len(key)} characters; a key has at least {SHORTEST} random ones, "
+            "as from `openssl rand -hex 32`"
+        )
+    return key
+
+
+def _from_file(path: str) -> bytes:
+    return Path(path).read_bytes()
+
+
+def _from_systemd(name: str) -> bytes:
+    if not (folder := os.environ.get("CREDENTIALS_DIRECTORY")):
+        raise OSError(f"systemd has passed none; add LoadCredential={name}:FILE to the unit")
+    return Path(folder, name).read_bytes()
+
+
+def _from_command(command: str) -> bytes:
+    try:
+        return subprocess.check_output(command, shell=True, timeout=COMMAND_TIMEOUT)  # noqa: S602 -- from node.toml
+    except subprocess.CalledProcessError as error:
+        raise OSError(f"it ended with exit code {error.returncode}") from None
+    except subprocess.TimeoutExpired:
+        raise OSError(f"it did not end within {COMMAND_TIMEOUT} s") from None

@@ -1,0 +1,82 @@
+"""Encrypts single values for the disk: records of the log, snapshots, archived batches, secrets.
+
+Format: `MAGIC <id of the key, 4> <salt, 16> <counter, 8> <AES-256-GCM>`. No MessagePack, zlib or UTF-8 begins like
+MAGIC, so encrypted and plain values may lie side by side. Lengths and checksums are taken of the encrypted bytes.
+Therefore damage is found, and a torn end is cut off, without the key.
+
+Invariant: no key is used twice with one nonce. Each `Cipher` derives a key of its own from a random salt, and the
+nonce counts its values. That also holds for a write that is repeated, and for a data directory that was copied.
+"""
+
+import hmac
+import itertools
+import os
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+MAGIC = b"\xc1\x01"
+_ID, _SALT, _NONCE, _HEAD = slice(2, 6), slice(6, 22), slice(18, 30), 30
+
+
+class Undecryptable(ValueError):
+    """The key of a value is not known, or the value was changed."""
+
+
+class Cipher:
+    """`keys`: random, of at least 32 bytes. All of them decrypt. The last one encrypts, unless `plain` is set."""
+
+    def __init__(self, keys: Sequence[bytes] = (), *, plain: bool = False) -> None:
+        self.keys, self.plain = tuple(keys), plain or not keys
+        self._by_id = {_id_of(key): key for key in keys}
+        self._prefix = b"" if self.plain else MAGIC + _id_of(keys[-1]) + os.urandom(16)
+        self._counter = itertools.count()
+
+    def encrypt(self, data: bytes) -> bytes:
+        if self.plain:
+            return data
+        head = self._prefix + next(self._counter).to_bytes(8)
+        return head + _derived(self.keys[-1], head[_SALT]).encrypt(head[_NONCE], data, head)
+
+    def decrypt(self, data: bytes) -> bytes:
+        """A plain value is returned as it is. Raises Undecryptable."""
+        if not is_encrypted(data):
+            return data
+        from cryptography.exceptions import InvalidTag
+
+        if (key := self._by_id.get(data[_ID])) is None:
+            raise Undecryptable("it is encrypted with another key")
+        try:
+            return _derived(key, data[_SALT]).decrypt(data[_NONCE], data[_HEAD:], data[:_HEAD])
+        except (InvalidTag, ValueError):
+            raise Undecryptable("it was changed after it was encrypted") from None
+
+    def renewed(self, data: bytes) -> bytes:
+        """The value as this cipher would write it. If it cannot be decrypted, it stays as it is."""
+        try:
+            return self.encrypt(self.decrypt(data))
+        except Undecryptable:
+            return data
+
+
+def is_encrypted(data: bytes) -> bool:
+    return data[: len(MAGIC)] == MAGIC
+
+
+def _id_of(key: bytes) -> bytes:
+    return hmac.digest(key, b"id", "sha256")[:4]
+
+
+@lru_cache(maxsize=64)
+def _derived(key: bytes, salt: bytes) -> "AESGCM":
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+    from cryptography.hazmat.primitives.hashes import SHA256
+    from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+    return AESGCM(HKDF(SHA256(), 32, salt, b"collect-node at rest").derive(key))
+
+
+PLAIN = Cipher()
