@@ -331,7 +331,10 @@ class SubmitPlan(msgspec.Struct, kw_only=True):
 
 
 class Shard(msgspec.Struct, kw_only=True):
-    """One part of a run, executed by one node. `position`: how far its sinks have committed."""
+    """One part of a run, executed by one node. `position`: how far its sinks have committed.
+
+    `seconds`: what its last attempt has spent in the source, at the rate limit, in the transforms and in the sinks.
+    """
 
     id: str
     run: str
@@ -344,6 +347,7 @@ class Shard(msgspec.Struct, kw_only=True):
     position: Any
     records: Records
     error: str | None
+    seconds: dict[str, float] = {}
 
 
 class Lock(msgspec.Struct, kw_only=True):
@@ -506,6 +510,15 @@ class MeshHealth(msgspec.Struct, kw_only=True):
     state: HealthState
     summary: str
     concerns: list[Concern] = []
+
+
+class Diagnosis(msgspec.Struct, kw_only=True):
+    """One result of `collect doctor`. `check`: what was looked at, such as "clock"."""
+
+    check: str
+    state: Literal["good", "warning", "problem"]
+    what: str
+    remedy: str = ""
 
 
 class Cluster(msgspec.Struct, kw_only=True):

@@ -38,6 +38,10 @@ Number = Annotated[int, msgspec.Meta(ge=-(1 << 53), le=1 << 53)]
 Millis = Annotated[int, msgspec.Meta(ge=-62_135_596_800_000, le=253_402_300_799_999)]
 """Unix time in milliseconds, in the years 1 to 9999."""
 
+STAGES = ("source", "rate limit", "transforms", "sinks")
+Spent = tuple[Number, ...]
+"""Milliseconds that the last attempt of a shard has spent in each of the `STAGES`."""
+
 MAX_RUN_NAME = 40
 
 LOST = b'{"sink":[{"plugin":"lost"}],"source":{"plugin":"lost"}}'
@@ -221,6 +225,7 @@ class Live(Fact, frozen=True, array_like=True):
     at_ms: Millis = 0
     retry_ms: Millis = 0
     high: Any = None
+    spent: Spent = ()
 
 
 class Progress(Fact, frozen=True, array_like=True):
@@ -241,6 +246,7 @@ class Ended(Fact, frozen=True, array_like=True):
     code: str = ""
     high: Any = None
     at_ms: Millis = 0
+    spent: Spent = ()
 
 
 class Finished(Fact, frozen=True, array_like=True):

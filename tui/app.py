@@ -11,10 +11,10 @@ from rich.console import Console, RenderableType
 from rich.live import Live
 
 from tui.frame import frame
-from tui.keys import Control, Quit, press
+from tui.keys import Quit, press
 from tui.meshes import Mesh, watchers
 from tui.terminal import keyboard
-from tui.view import Looking, tab
+from tui.view import Control, Looking, tab
 from tui.watcher import Watcher
 
 INTERVAL = 0.5
@@ -101,8 +101,8 @@ class App:
         """For ever, but at most a quarter of the time: many tasks are much work for the nodes."""
         while True:
             began = monotonic()
-            await self.watcher.refresh(self.looking, rows=min(1000, self.screen.console.height * 2))
             self.wake.clear()
+            await self.watcher.refresh(self.looking, rows=self.screen.console.height * 2)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.wake.wait(), max(INTERVAL, 3 * (monotonic() - began)))
 
@@ -133,14 +133,14 @@ class App:
             match wish:
                 case Quit():
                     self.done.set()
-                case Control(action, ref):
-                    task = asyncio.create_task(self.control(watcher, action, ref))
+                case Control():
+                    task = asyncio.create_task(self.control(watcher, wish))
                     self.controls.add(task)
                     task.add_done_callback(self.controls.discard)
         self.draw()
 
-    async def control(self, watcher: Watcher, action: str, ref: str) -> None:
-        message = await watcher.control(action, ref)
+    async def control(self, watcher: Watcher, wish: Control) -> None:
+        message = await watcher.control(wish.action, *wish.refs)
         self.looking = msgspec.structs.replace(self.looking, message=message)
         self.wake.set()
         self.draw()
@@ -148,4 +148,12 @@ class App:
 
 def _asked(looking: Looking) -> tuple[object, ...]:
     """What the nodes are asked for."""
-    return looking.mesh, looking.place, looking.ref, looking.filter
+    return (
+        looking.mesh,
+        looking.place,
+        looking.ref,
+        looking.filter,
+        looking.sort,
+        looking.tenant,
+        looking.page,
+    )

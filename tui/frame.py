@@ -27,9 +27,10 @@ def frame(
     top = view.header(snapshot, now)
     room = height - 3 - min(3, len(top.warnings)) - 1
     if looking.help:
-        return Group(header(top), help_page(), bottom(looking))
-    body = {"cluster": _cluster, "node": _node, "task": _task}[looking.place](snapshot, looking, room)
-    return Group(header(top), *body, bottom(looking))
+        return Group(header(top), help_page(), bottom(looking, snapshot))
+    places = {"cluster": _cluster, "nodes": _nodes, "node": _node, "task": _task}
+    body = (_page if looking.page else places[looking.place])(snapshot, looking, room)
+    return Group(header(top), *body, bottom(looking, snapshot))
 
 
 def _cluster(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[RenderableType]:
@@ -44,9 +45,26 @@ def _cluster(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[Render
         height=max(1, room - below - FRAME),
         cursor=_mark(looking, "tasks", len(rows)),
         title=view.title(snapshot, len(rows)),
+        marks=looking.marks,
     )
     if below:
         yield events(snapshot.events, height=below - 2)
+
+
+def _nodes(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[RenderableType]:
+    known = view.members(snapshot)
+    yield members(known, height=max(1, room - FRAME), cursor=_mark(looking, "members", len(known)))
+
+
+def _page(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[RenderableType]:
+    """Long lines are wrapped, because errors end with their remedy."""
+    assert looking.page is not None
+    name, ref = looking.page
+    shown = view.lines(snapshot, looking.page)[looking.scroll :][:room]
+    title = plain(f"{name}  {view.named(snapshot, [ref])}".strip())
+    yield Panel(
+        Text("\n").join(map(plain, shown)), title=title, title_align="left", height=room, border_style="cyan"
+    )
 
 
 def _mark(looking: Looking, focus: str, rows: int) -> int | None:
@@ -62,7 +80,13 @@ def _node(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[Renderabl
     yield _node_facts(node)
     rows = view.tasks(snapshot, looking)
     height = max(1, room - 9 - FRAME)
-    yield tasks(rows, height=height, cursor=_mark(looking, "tasks", len(rows)), title="tasks stewarded here")
+    yield tasks(
+        rows,
+        height=height,
+        cursor=_mark(looking, "tasks", len(rows)),
+        title="tasks stewarded here",
+        marks=looking.marks,
+    )
 
 
 def _node_facts(node: Node) -> Panel:

@@ -17,7 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from tui.keys import HELP
-from tui.view import Header, Looking, MemberRow, ShardRow, Tab, TaskRow, counts, window
+from tui.view import Header, Looking, MemberRow, ShardRow, Snapshot, Tab, TaskRow, counts, named, window
 
 COLOURS = {
     "alive": "green",
@@ -135,15 +135,18 @@ def _member(row: MemberRow) -> list[RenderableType]:
     return [plain(row.name), state(row.state), plain(row.region), bar(row.cpu, 8), *load, plain(row.note)]
 
 
-def tasks(rows: Sequence[TaskRow], *, height: int, cursor: int | None, title: str = "tasks") -> Listing:
+def tasks(
+    rows: Sequence[TaskRow], *, height: int, cursor: int | None, title: str, marks: frozenset[str]
+) -> Listing:
     columns = ("task", "state", "mode", "pr", "progress", "records", "rate", "eta", "steward", "")
-    shown = [(at, _task(rows[at])) for at in window(len(rows), cursor or 0, height)]
+    shown = [(at, _task(rows[at], marks)) for at in window(len(rows), cursor or 0, height)]
     return Listing(columns, shown, cursor=cursor, title=title)
 
 
-def _task(row: TaskRow) -> list[RenderableType]:
+def _task(row: TaskRow, marks: frozenset[str]) -> list[RenderableType]:
     facts = (row.mode, row.priority, bar(row.progress, 10), row.records, row.rate, row.eta)
-    return [plain(row.name), state(row.state), *facts, plain(row.steward), plain(row.note)]
+    name = Text.assemble(("● " if row.id in marks else "", "bold yellow"), plain(row.name))
+    return [name, state(row.state), *facts, plain(row.steward), plain(row.note)]
 
 
 def shards(rows: Sequence[ShardRow], *, height: int, cursor: int) -> Listing:
@@ -175,19 +178,28 @@ def help_page() -> Panel:
     return Panel(table, title="keys", title_align="left")
 
 
-def bottom(looking: Looking) -> Text:
-    """A question, the filter being typed, a message, or the keys; in this order."""
+def bottom(looking: Looking, snapshot: Snapshot) -> Text:
+    """One line."""
+    line = plain(_bottom(looking, snapshot))
+    line.no_wrap, line.overflow, line.style = True, "ellipsis", "bold yellow" if looking.asking else ""
+    return line
+
+
+def _bottom(looking: Looking, snapshot: Snapshot) -> str:
+    """A question, what is being typed, a message, or the keys; in this order."""
     if looking.asking is not None:
-        action, ref = looking.asking
-        return Text(f"{action} {ref}?  y: yes, any other key: no", style="bold yellow")
+        action, refs = looking.asking
+        what = f"set {action} for" if "=" in action else action
+        return f"{what} {named(snapshot, refs)}?  y: yes, any other key: no"
     if looking.typing is not None:
-        return plain(f"/{looking.typing}▏")
-    if looking.message:
-        return plain(looking.message)
-    parts = [
-        f"sort: {looking.sort}",
-        f"filter: {looking.filter}" if looking.filter else "",
-        "? help",
-        "q quit",
-    ]
-    return plain("   ".join(filter(None, parts)))
+        return f"/{looking.typing}▏"
+    if looking.command is not None:
+        return f":{looking.command}▏"
+    chosen = {
+        "sort": looking.sort,
+        "filter": looking.filter,
+        "tenant": looking.tenant,
+        "marked": len(looking.marks),
+    }
+    parts = ["Esc back"] if looking.page else [f"{name}: {value}" for name, value in chosen.items() if value]
+    return looking.message or "   ".join([*parts, "? help", "q quit", "w why", "/ filter", ": views"])

@@ -8,10 +8,26 @@ import msgspec
 
 from node.schema import TASK_STATES, Cluster, Node, Shard, Task
 
-Place = Literal["cluster", "node", "task"]
+Place = Literal["cluster", "nodes", "node", "task"]
 SORTS = ("state", "name", "rate", "progress", "priority")
+RANKS = (("running",), ("failed", "partial"), ("pending", "paused", "scheduled"), ("succeeded", "cancelled"))
+"""The order by state."""
 HISTORY = 60
 SPARKS = " ▁▂▃▄▅▆▇█"
+
+
+class Page(NamedTuple):
+    """A view of `tui.pages`, or "events". `ref`: the task that it is about."""
+
+    name: str
+    ref: str = ""
+
+
+class Control(NamedTuple):
+    """Do `action` to the tasks with these ids: pause, resume, retry, cancel, run, delete, priority=N or rate=N."""
+
+    action: str
+    refs: tuple[str, ...]
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
@@ -19,6 +35,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
     `task`, `shards`: of the task that is looked at. `history`: records/s of the last minute, oldest first.
     `url`: the node that answered. `trouble`: why the last attempt brought nothing, None when it did.
+    `lines`: the text of `page`. `unsorted`: the nodes have too many tasks to sort them all.
     """
 
     cluster: Cluster | None = None
@@ -30,12 +47,16 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     fetched: float | None = None
     url: str = ""
     trouble: str | None = None
+    page: Page | None = None
+    lines: tuple[str, ...] = ()
+    unsorted: bool = False
 
 
 class Looking(msgspec.Struct, frozen=True, kw_only=True):
     """What the user looks at. `ref`: the node or task drilled into; `focus`: the list that arrows move in.
 
-    `typing`: the filter as it is being typed, None when it is not. `asking`: (action, task id) to confirm.
+    `typing`: the filter as it is being typed, None when it is not. `command`: the same for what follows `:`.
+    `asking`: what the user must confirm. `page`: covers the place; `scroll` is its first line. `marks`: ids of tasks.
     `mesh`: which of `meshes` watched ones.
     """
 
@@ -47,7 +68,12 @@ class Looking(msgspec.Struct, frozen=True, kw_only=True):
     typing: str | None = None
     sort: str = "state"
     help: bool = False
-    asking: tuple[str, str] | None = None
+    asking: Control | None = None
+    command: str | None = None
+    page: Page | None = None
+    scroll: int = 0
+    marks: frozenset[str] = frozenset()
+    tenant: str | None = None
     message: str = ""
     readonly: bool = False
     mesh: int = 0
@@ -212,7 +238,20 @@ def tasks(snapshot: Snapshot, looking: Looking) -> list[TaskRow]:
 def title(snapshot: Snapshot, shown: int) -> str:
     """Of the list of tasks: how many it has, and how many the mesh has."""
     total = sum(snapshot.cluster.tasks.values()) if snapshot.cluster else 0
-    return f"tasks  {shown:,} of {max(shown, total):,}"
+    partly = "  too many to sort them all: add a filter" if snapshot.unsorted else ""
+    return f"tasks  {shown:,} of {max(shown, total):,}{partly}"
+
+
+def named(snapshot: Snapshot, refs: Sequence[str]) -> str:
+    """The name of one task, or the number of several."""
+    names = {task.id: task.name for task in snapshot.tasks}
+    return names.get(refs[0]) or refs[0] if len(refs) == 1 else f"{len(refs):,} tasks"
+
+
+def lines(snapshot: Snapshot, page: Page) -> tuple[str, ...]:
+    if page.name == "events":
+        return snapshot.events[::-1] or ("none yet",)
+    return (snapshot.lines or ("none",)) if snapshot.page == page else ("asking…",)
 
 
 def _texts(task: Task, names: dict[str, str]) -> tuple[str, ...]:
@@ -222,15 +261,16 @@ def _texts(task: Task, names: dict[str, str]) -> tuple[str, ...]:
 
 def _order(task: Task, sort: str) -> tuple[Any, ...]:
     run = task.run
-    urgent = ("running", "failed", "partial")
     first: Any = {
-        "state": urgent.index(task.state) if task.state in urgent else len(urgent),
-        "name": task.name or "~",
+        "state": [task.state not in states for states in RANKS],
+        "name": task.name or task.id,
         "rate": -((run.rate if run else 0) or 0),
         "progress": -((run.progress if run else 0) or 0),
         "priority": -task.priority,
     }[sort]
-    return (first, task.state, task.id)
+    return (
+        first,
+    )  # equal tasks stay in the order of the nodes, so that rows keep their places when more arrive
 
 
 def task_row(task: Task, names: dict[str, str]) -> TaskRow:

@@ -8,14 +8,13 @@ from typing import Any
 import msgspec
 
 from node.client.client import Client, ProblemError, Unreachable
-from node.schema import TASK_STATES, Cluster, Shard, Task
-from tui.view import HISTORY, Looking, Snapshot
+from node.schema import TASK_STATES, Cluster, Task
+from tui.pages import OF_MESH, OF_TASK
+from tui.view import HISTORY, RANKS, Looking, Page, Snapshot, named
 
-ACTIVE = ("running", "pending", "paused", "scheduled")
-ENDED = tuple(state for state in TASK_STATES if state not in ACTIVE)
-MOST = 5000
-"""Active tasks that are fetched, to be sorted and filtered here."""
-EVENTS = 50
+PAGE = 1000
+"""Tasks in one answer, at most."""
+EVENTS = 500
 RETRY = 2.0
 """Seconds until the events are asked for again after no node gave them."""
 
@@ -31,17 +30,14 @@ class Watcher:
         self.events: deque[str] = deque(maxlen=EVENTS)
 
     async def refresh(self, looking: Looking, rows: int) -> None:
-        """Fetch what `looking` needs, and enough ended tasks for `rows` rows. If no node answers, what was known
-        stays.
-        """
+        """Fetch what `looking` needs, and `rows` tasks below the cursor. If no node answers, what was known stays."""
         try:
             cluster = await self.client.cluster()
-            tasks = await self._tasks(looking, rows)
-            task, shards = await self._task(looking)
+            shown = await self._shown(looking, cluster, rows)
         except (Unreachable, ProblemError) as error:
             self.snapshot = msgspec.structs.replace(self.snapshot, trouble=str(error))
             return
-        self._hear(cluster, tasks=tuple(tasks), task=task, shards=tuple(shards), events=tuple(self.events))
+        self._hear(cluster, events=tuple(self.events), **shown)
 
     async def glance(self) -> None:
         """Only how the mesh is; for one that is not looked at."""
@@ -61,46 +57,86 @@ class Watcher:
             **more,
         )
 
-    async def _tasks(self, looking: Looking, rows: int) -> list[Task]:
-        """All active tasks, at most `MOST`; ended ones fill the screen. A state or a name in the filter is looked
-        for among all tasks.
+    async def _tasks(self, looking: Looking, cluster: Cluster, rows: int) -> tuple[list[Task], bool]:
+        """The nodes filter by state, name and tenant, and sort. Also returns whether they had too many to sort all.
+
+        They know no filter for ids and stewards, so a whole page of tasks is searched for those here.
         """
         words = looking.filter.lower().split()
-        states = tuple(word for word in words if word in TASK_STATES)
-        names = [word for word in words if word not in states]
-        found: dict[str, Task] = {}
-        async for task in self.client.all_tasks(state=states or ACTIVE):
-            found[task.id] = task
-            if len(found) == MOST:
-                break
-        if names:
-            pattern = f"*{max(names, key=len)}*"
-            named = await self.client.tasks(state=states, name=pattern, limit=1000)
-            found |= {task.id: task for task in named.items}
-        if not states and len(found) < rows:
-            ended = await self.client.tasks(state=ENDED, limit=rows - len(found))
-            found |= {task.id: task for task in ended.items}
-        return list(found.values())
+        states = [word for word in words if word in TASK_STATES]
+        name = max((word for word in words if word not in states), key=len, default=None)
+        wanted = (looking.cursor + rows) * (len(cluster.nodes) if looking.place == "node" else 1)
+        found, unsorted = await self._listed(looking, states, name and f"*{name}*", wanted)
+        if name and (not found or any(name in node.name.lower() for node in cluster.nodes)):
+            found |= (await self._listed(looking, states, None, max(wanted, PAGE)))[0]
+        return list(found.values()), unsorted
 
-    async def _task(self, looking: Looking) -> tuple[Task | None, list[Shard]]:
-        if looking.place != "task":
-            return None, []
-        return await self.client.task(looking.ref), await self.client.shards(looking.ref)
+    async def _listed(
+        self, looking: Looking, states: list[str], name: str | None, wanted: int
+    ) -> tuple[dict[str, Task], bool]:
+        sort = {"state": None, "name": "name"}.get(looking.sort, f"-{looking.sort}")
+        found, unsorted = dict[str, Task](), False
+        for some in [states] if states or sort else RANKS:
+            cursor = None
+            while (limit := min(PAGE, wanted - len(found))) > 0:
+                page = await self.client.tasks(
+                    state=some, name=name, tenant=looking.tenant, sort=sort, limit=limit, cursor=cursor
+                )
+                found |= {task.id: task for task in page.items}
+                cursor, unsorted = page.next, unsorted or page.unsorted
+                if cursor is None:
+                    break
+        return found, unsorted
 
-    async def control(self, action: str, ref: str) -> str:
-        """Tell a task what to do; what to say of it."""
+    async def _shown(self, looking: Looking, cluster: Cluster, rows: int) -> dict[str, Any]:
+        """The fields of the snapshot that are on the screen."""
+        if looking.page is not None:
+            return {"page": looking.page, "lines": tuple(await self._lines(looking.page))}
+        if looking.place == "task":
+            return {
+                "task": await self.client.task(looking.ref),
+                "shards": tuple(await self.client.shards(looking.ref)),
+            }
+        tasks, unsorted = await self._tasks(looking, cluster, rows)
+        return {"tasks": tuple(tasks), "unsorted": unsorted, "task": None}
+
+    async def _lines(self, page: Page) -> list[str]:
+        fetch = (OF_TASK | OF_MESH).get(page.name)
         try:
+            return await fetch(self.client, page.ref) if fetch else []
+        except ProblemError as error:
+            return [str(error)]
+
+    async def control(self, action: str, *refs: str) -> str:
+        """Carry out a `Control`. Returns what to say of it."""
+        done, refused = [], []
+        for ref in refs:
+            try:
+                done.append(await self._control(action, ref))
+            except ProblemError as error:
+                refused.append(f"{named(self.snapshot, [ref])}: {error}")
+            except Unreachable as error:
+                refused.append(str(error))
+                break
+        if len(refs) == 1:
+            return (done or refused)[0]
+        return "; ".join([f"{action}: {len(done):,} of {len(refs):,} tasks", *refused[:1]])
+
+    async def _control(self, action: str, ref: str) -> str:
+        key, _, text = action.partition("=")
+        if not text:
             task = await self.client.control(ref, action)
-        except (Unreachable, ProblemError) as error:
-            return f"{action} {ref}: {error}"
-        return f"{task.name or task.id}: {task.state}"
+            return f"{task.name or task.id}: {'deleted' if action == 'delete' else task.state}"
+        value = None if text == "none" else int(text) if text.isdecimal() else text
+        task = await self.client.patch(ref, {"limits": {key: value}} if key == "rate" else {key: value})
+        return f"{task.name or task.id}: {action}"
 
     async def follow(self) -> None:
         """Collect events for ever, from whichever node gives them."""
         while True:
             try:
                 async for event in self.client.events():
-                    what = event.data.get("task") or event.data.get("node") or event.data.get("id") or ""
+                    what = next(filter(None, map(event.data.get, ("name", "task", "node", "id"))), "")
                     self.events.append(f"{event.kind}  {what}  {event.data.get('state', '')}".rstrip())
             except (Unreachable, ProblemError):
                 pass

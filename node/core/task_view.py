@@ -23,7 +23,7 @@ from sharding.ids import TaskId
 from state import coverage as ranges
 from state import merge
 from state.entries import Batch, RunFacts, TaskFacts
-from state.facts import FIRST_RUN, Ended, Live, PlannedShard, Totals
+from state.facts import FIRST_RUN, STAGES, Ended, Live, PlannedShard, Totals
 from state.ledger import Ledger
 from state.merge import Desired, Request
 
@@ -297,6 +297,10 @@ class TaskReader:
                     position=known.position if known is not None else None,
                     records=records_of(totals),
                     error=(known.error or None) if known is not None else None,
+                    seconds={
+                        stage: ms / 1000
+                        for stage, ms in zip(STAGES, known.spent if known else (), strict=False)
+                    },
                 )
             )
         return found

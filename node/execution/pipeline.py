@@ -127,6 +127,7 @@ class Pipeline:
     async def _attempt(self) -> None:
         self._step, self._first = "", True
         await self._sinks.open()
+        self._lap("sinks")
         self.progress.opened(self._sinks.held, self._sinks.high)
         if self._plugins.job.key.kind == "shard":  # not solo jobs: they may be tiny and many
             self.progress.report(self._now())
@@ -172,6 +173,7 @@ class Pipeline:
         if self._exhausted:
             self._sinks.ended_at(self._read_to, self.progress.letters)
         await self._keep()
+        self._lap("sinks")
         await self._drop_collector()
 
     async def _next(self, stream: AsyncIterator[Batch]) -> Batch | None:
@@ -187,9 +189,12 @@ class Pipeline:
         except CollectError:  # also if it is permanent: `retry` then continues at this place
             await self._keep()
             raise
+        finally:
+            self._lap("source")
         if batch is not None and self._paid:
             amount = len(batch.records) + len(batch.rejected)
             await self._control.wait(lambda: self._plugins.budget.take(amount))
+            self._lap("rate limit")
         if self._control.stop_reason is not None or self._background_commit_failed():
             return None
         return batch
@@ -224,8 +229,12 @@ class Pipeline:
             await self._commit(last=False)
         elif self.progress.due(now):
             self.progress.report(now)
+        self._lap("sinks")
         if self._host.turn.over():
             await self._host.turn.pass_on()
+
+    def _lap(self, stage: str) -> None:
+        self.progress.lap(stage, self._now())
 
     def _check_chain(self, batch: Batch) -> None:
         if not self._fresh and not same(batch.start, self._read_to):
@@ -250,6 +259,7 @@ class Pipeline:
         )
         self._step, dead = "", letters.made
         passed = self._transforms.apply(batch, letters)
+        self._lap("transforms")
         if self._first:
             self.progress.left_out(passed.dropped)
             self.progress.found(self._transforms.found)

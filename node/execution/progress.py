@@ -14,7 +14,7 @@ from node.execution.dead_letters import DeadLetters
 from node.execution.plugins import Cadence, JobPlugins
 from plugins.api import Batch, Dropped, Position
 from plugins.ordering import begun, of_texts, value_of
-from state.facts import Drops, Fields, joined, united
+from state.facts import STAGES, Drops, Fields, Spent, joined, united
 
 SHOWN = 100
 """Characters of the example of a dropped record."""
@@ -31,7 +31,8 @@ class Progress:
         self._cadence = cadence
         self._emit = emit
         self._field = (job.since.field or None) if job.since else None
-        self._reported = now
+        self._reported = self._lap_at = now
+        self._spent = dict.fromkeys(STAGES, 0.0)
         self._live = Counts()
         self._open_high = self._high = begun(job.high)
         self._text = of_texts(job.since.value) if job.since else False
@@ -123,6 +124,14 @@ class Progress:
         self._reached = None
         self._open_high = self._high
 
+    def lap(self, stage: str, now: float) -> None:
+        """The time since the last lap was spent in this one of the `STAGES`."""
+        self._spent[stage] += now - self._lap_at
+        self._lap_at = now
+
+    def _spent_ms(self) -> Spent:
+        return tuple([int(seconds * 1000) for seconds in self._spent.values()])
+
     def due(self, now: float) -> bool:
         return now - self._reported >= self._cadence.report_seconds
 
@@ -135,6 +144,7 @@ class Progress:
         return {
             "position": self.position,
             "held": self._held,
+            "spent": self._spent_ms(),
             "high": self.high,
             "letters": self._last_portion(),
             "counts": msgspec.structs.replace(self.counts),
@@ -168,5 +178,6 @@ class Progress:
                 high=self.high,
                 letters=letters,
                 reached=self._reached,
+                spent=self._spent_ms(),
             )
         )

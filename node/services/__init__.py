@@ -6,6 +6,7 @@ from node.services.audit.service import AuditService
 from node.services.backup.service import Backup
 from node.services.cache.service import CacheService
 from node.services.cluster.service import Cluster
+from node.services.doctor.service import Doctor
 from node.services.enrollment.service import Enrollment
 from node.services.events.service import Events
 from node.services.locks.service import LockService
@@ -29,6 +30,7 @@ SERVICES: tuple[type[Service], ...] = (
     Stores,
     Verify,
     Backup,
+    Doctor,
     Metrics,
     Page,
 )

@@ -8,7 +8,7 @@ from rich.console import Console
 
 from tests.tui.shapes import cluster, node, shard, snapshot, task
 from tui.frame import frame
-from tui.view import Looking, Snapshot, Tab
+from tui.view import Control, Looking, Page, Snapshot, Tab
 
 
 def draw(
@@ -34,15 +34,17 @@ PLACES = [
     Looking(place="node", ref="id-n00", cursor=299),
     Looking(place="task", ref="local-t000", cursor=199),
     Looking(help=True),
+    Looking(page=Page("events"), message="long " * 100),
+    Looking(place="nodes", focus="members"),
 ]
 
 
 @pytest.mark.parametrize("looking", PLACES)
-@pytest.mark.parametrize("height", [24, 30, 60])
-def test_no_more_lines_than_the_terminal_has(looking: Looking, height: int) -> None:
-    assert len(draw(MANY, looking, height=height)) <= height
+@pytest.mark.parametrize(("width", "height"), [(80, 24), (140, 30), (200, 60)])
+def test_no_more_lines_than_the_terminal_has(looking: Looking, width: int, height: int) -> None:
+    assert len(draw(MANY, looking, width=width, height=height)) <= height
     several = [Tab(f"{number} a long name of a mesh: 3/3 nodes", False, False) for number in range(1, 20)]
-    assert len(draw(MANY, looking, height=height, several=several)) <= height
+    assert len(draw(MANY, looking, width=width, height=height, several=several)) <= height
 
 
 def test_the_cluster() -> None:
@@ -89,7 +91,7 @@ def test_before_the_first_answer() -> None:
 
 
 def test_questions_and_messages_stand_at_the_bottom() -> None:
-    assert draw(snapshot(), Looking(asking=("cancel", "x")))[-1].startswith("cancel x?")
+    assert draw(snapshot(), Looking(asking=Control("cancel", ("x",))))[-1].startswith("cancel x?")
     assert draw(snapshot(), Looking(typing="ab"))[-1].startswith("/ab")
     assert draw(snapshot(), Looking(message="done"))[-1].startswith("done")
 

@@ -4,9 +4,9 @@ import msgspec
 import pytest
 
 from tests.tui.shapes import shard, snapshot, task
-from tui.keys import Control, Quit, press
+from tui.keys import Quit, press
 from tui.terminal import keys
-from tui.view import Looking, Snapshot
+from tui.view import Control, Looking, Page, Snapshot
 
 FOUND = snapshot()
 
@@ -90,6 +90,33 @@ def test_actions_are_confirmed(key: str, row: int, action: str) -> None:
     refused, nothing = press(asking, "n", FOUND)
     assert nothing is None
     assert refused.message == f"did not {action}"
+
+
+def test_keys_act_on_all_marks() -> None:
+    marked = type_keys(Looking(), " ", "j", " ")
+    assert type_keys(marked, "c").asking == ("cancel", ("local-planes", "local-weather"))
+    assert type_keys(marked, "k", "w", "d").asking == ("delete", ("local-flights",)), "the marks are hidden"
+    assert type_keys(marked, " ").marks == {"local-weather"}
+    assert not type_keys(marked, "esc").marks
+    assert len(type_keys(Looking(), "*").marks) == 3
+
+
+@pytest.mark.parametrize(
+    ("typed", "action"),
+    [("+", "priority=6"), ("-", "priority=4"), ("t5/s\r", "rate=5/s"), (":priority 9\r", "priority=9")],
+)
+def test_priority_and_rate(typed: str, action: str) -> None:
+    assert type_keys(Looking(), *keys(typed.encode())).asking == (action, ("local-weather",))
+    assert type_keys(Looking(readonly=True), *keys(typed.encode())).asking is None
+
+
+def test_views() -> None:
+    assert type_keys(Looking(), *":fa", "enter").page == Page("failures")
+    assert type_keys(Looking(), *":n", "enter", "enter").ref == "id-n1"
+    assert type_keys(Looking(), *":tenant sales", "enter").tenant == "sales"
+    assert "tasks nodes" in type_keys(Looking(), *":x", "enter").message
+    assert type_keys(Looking(cursor=1), "w", "e").page == Page("errors", "local-flights")
+    assert type_keys(Looking(cursor=1), "w", "down", "esc") == Looking(cursor=1)
 
 
 def test_readonly_and_nothing_selected() -> None:

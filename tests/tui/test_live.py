@@ -16,8 +16,9 @@ from node.client.client import Client
 from node.service import Service
 from node.services import SERVICES
 from tests.node.running import RunningNode, over, ready
-from tui.keys import Control, press
-from tui.view import Looking, header, members, tab, tasks, title
+from tui.keys import press
+from tui.pages import OF_MESH, OF_TASK
+from tui.view import Control, Looking, Page, header, members, tab, tasks, title
 from tui.watcher import Watcher
 
 ENVIRON = {name: os.environ[name] for name in ("PATH", "XDG_STATE_HOME")} | {"COLUMNS": "150"}
@@ -140,8 +141,10 @@ async def test_sorting_and_the_filter_reach_all_tasks(node: RunningNode) -> None
         done = (await client.submit({**TASK, "name": "feed-done"})).id
         await over(client, done)
         watcher = Watcher(client, Clock())
-        await watcher.refresh(Looking(), rows=1)
+        await watcher.refresh(Looking(sort="priority"), rows=1)
         assert tasks(watcher.snapshot, Looking(sort="priority"))[0].name == "feed-5"
+        await watcher.refresh(Looking(cursor=3), rows=1)
+        assert len(watcher.snapshot.tasks) == 4, "more arrive as the cursor moves down"
         looking = Looking(filter="feed-d")
         await watcher.refresh(looking, rows=1)
         assert [row.id for row in tasks(watcher.snapshot, looking)] == [done]
@@ -218,5 +221,20 @@ async def test_drill_and_control(node: RunningNode) -> None:
         looking, _ = press(looking, "p", watcher.snapshot)
         looking, wish = press(looking, "y", watcher.snapshot)
         assert isinstance(wish, Control)
-        assert await watcher.control(wish.action, wish.ref) == "slow: paused"
+        assert await watcher.control(wish.action, *wish.refs) == "slow: paused"
         assert "no task 'gone'" in await watcher.control("pause", "gone")
+        assert (await watcher.control("rate=5/s", task.id, "gone")).startswith(
+            "rate=5/s: 1 of 2 tasks; gone: "
+        )
+        await watcher.control("priority=9", task.id)
+        changed = await client.task(task.id)
+        assert (changed.priority, changed.spec["limits"]["rate"]) == (9, 5)
+
+
+async def test_every_page_has_its_text(node: RunningNode) -> None:
+    async with Client([node.url], None) as client:
+        watcher = Watcher(client, Clock())
+        task = await over(client, (await client.submit({**TASK, "expect": {"records": 4711}})).id)
+        for name in OF_TASK | OF_MESH:
+            await watcher.refresh(Looking(page=Page(name, task.id)), rows=1)
+            assert {"doctor": "clocks"}.get(name, "711") in "".join(watcher.snapshot.lines), name

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from plugins.api import Range, ShardPlan, Since, Token
-from state.facts import Drops, Fields
+from state.facts import Drops, Fields, Spent
 
 
 class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -205,6 +205,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     patience: float | None = None
     reached: Any = None
     notes: dict[str, Any] = {}
+    spent: Spent = ()
 
 
 class BundleReport(msgspec.Struct, frozen=True):

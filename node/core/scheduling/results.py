@@ -135,7 +135,7 @@ class Results:
             return  # a later report has arrived first
         if report.position is not None:
             shard.position = report.position
-        shard.reached = report.reached
+        shard.reached, shard.spent = report.reached, report.spent
         skipped, dead = base.skipped + counts.skipped, base.dead + counts.dead
         read = max(base.read + counts.read, written + skipped + dead)
         drops = model.joined(base.drops, counts.drops)

@@ -28,8 +28,28 @@ class LiveShard:
     """One shard of a run: its plan, its progress, and the node that runs it."""
 
     __slots__ = (
-        "_by_state", "_failed_at", "_state", "at_ms", "attempt", "base", "code", "error", "high", "key", "node",
-        "plan", "position", "rate", "reached", "retry_at", "retry_ms", "since", "stalled", "stuck_since", "totals",
+        "_by_state",
+        "_failed_at",
+        "_state",
+        "at_ms",
+        "attempt",
+        "base",
+        "code",
+        "error",
+        "high",
+        "key",
+        "node",
+        "plan",
+        "position",
+        "rate",
+        "reached",
+        "retry_at",
+        "retry_ms",
+        "since",
+        "spent",
+        "stalled",
+        "stuck_since",
+        "totals",
         "waits",
     )  # fmt: skip
 
@@ -61,6 +81,7 @@ class LiveShard:
         self.retry_ms = 0
         self.since = 0.0
         self.at_ms = 0
+        self.spent: model.Spent = ()
 
     @property
     def state(self) -> str:
@@ -76,13 +97,13 @@ class LiveShard:
     def live(self, token: Token) -> Live:
         return Live(
             token, self.state, self.node or "", self.attempt, self.position, self.totals, self.error, self.code,
-            self.at_ms, self.retry_ms, self.high,
+            self.at_ms, self.retry_ms, self.high, self.spent,
         )  # fmt: skip
 
     def ended(self, token: Token, at_ms: int) -> Ended:
         return Ended(
             self.key, token, self.state, self.position, self.totals, self.node or "", self.attempt, self.error,
-            self.code, self.high, at_ms,
+            self.code, self.high, at_ms, self.spent,
         )  # fmt: skip
 
     def count_failure(self, now: float, *, waits: bool) -> None:
@@ -115,7 +136,7 @@ class LiveShard:
         self.base = self.totals = ended.totals
         self.error, self.code, self.high = ended.error, ended.code, ended.high
         self.node = NodeId(ended.node) if ended.node else None
-        self.at_ms = ended.at_ms
+        self.at_ms, self.spent = ended.at_ms, ended.spent
 
 
 ByState = defaultdict[str, dict[str, LiveShard]]

@@ -33,6 +33,21 @@ async def test_a_shard_arrives_whole_and_is_acknowledged_last(bench: Bench, stor
     assert CountSource.acknowledged == [10]
 
 
+async def test_time_counts_for_the_stage_that_spent_it(
+    bench: Bench, store: Stores, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def commit(step: str, _: object) -> None:
+        bench.clock.now += 7 * (step == "committed")
+
+    async def read(*_: object) -> None:
+        bench.clock.now += 2
+
+    sink, held = store()
+    held.before = commit
+    monkeypatch.setattr(CountSource, "_trouble", read)
+    assert (await bench.run(job({"total": 8, "size": 4}, sink))).spent == (4000, 0, 0, 7000)
+
+
 async def test_an_empty_source_commits_nothing(bench: Bench, store: Stores) -> None:
     sink, held = store()
     report = await bench.run(job({"total": 0}, sink))

@@ -1,0 +1,80 @@
+"""`collect doctor`: what is wrong with the mesh and its hosts, or why no node answers."""
+
+import socket
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+import msgspec
+
+from node.address import is_loopback
+from node.cli.failures import FAILED, OK, UNREACHABLE, clean
+from node.cli.output import emit
+from node.cli.session import DEFAULT, Endpoint, Output, call
+from node.schema import Diagnosis
+
+if TYPE_CHECKING:
+    from node.client.client import Client
+
+WITHIN = 3.0
+
+
+def doctor(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+    """Check ports, clocks, disks, versions and more on all nodes. Each finding comes with its remedy.
+
+    The exit code is 1 if there is a problem, and 0 if there are only warnings. For example:
+
+        collect doctor
+    """
+    found = call(endpoint, _examine)
+    if output == "table":
+        for each in found:
+            print(f"{each.state:<8} {each.check:<13} {clean(each.what)}")
+            if each.remedy:
+                print(f"{'':<22} remedy: {clean(each.remedy)}")
+    else:
+        emit(found, msgspec.to_builtins(found), output)
+    if found[0].check == "connection":
+        return UNREACHABLE
+    return FAILED if any(each.state == "problem" for each in found) else OK
+
+
+async def _examine(client: "Client") -> list[Diagnosis]:
+    from node.client.client import Unreachable
+
+    try:
+        health = (await client.cluster()).health
+    except Unreachable as error:
+        tried = (_connect(url, str(error)) for url in error.urls)
+        return [
+            Diagnosis(check="connection", state="problem", what=what, remedy=remedy) for what, remedy in tried
+        ]
+    mesh = [
+        Diagnosis(
+            check="mesh", state="problem" if each.failing else "warning", what=each.what, remedy=each.remedy
+        )
+        for each in (health.concerns if health else ())
+    ] or [Diagnosis(check="mesh", state="good", what="all nodes work")]
+    return mesh + await client.request("GET", "/v1/doctor", list[Diagnosis])
+
+
+def _connect(url: str, reason: str) -> tuple[str, str]:
+    """How far a connection comes, and the remedy."""
+    try:
+        parts = urlsplit(url)
+        host, port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
+        socket.create_connection((host, port), WITHIN).close()
+    except (ValueError, socket.gaierror):
+        return f"{url} names no known host and port", "correct --url, COLLECT_URL or the context"
+    except ConnectionRefusedError:
+        remedy = (
+            "start a node with `collect-node`"
+            if is_loopback(host)
+            else "start the node, and set http.bind so that it answers other hosts"
+        )
+        return f"nothing listens on port {port} of {host}", remedy
+    except OSError as error:
+        return f"{host} does not answer: {error}", f"check the host, and allow TCP to port {port}"
+    return (
+        f"port {port} is open, but {reason}",
+        "check that this is the port of http.bind, and whether it needs https:// and SSL_CERT_FILE",
+    )

@@ -1,0 +1,148 @@
+"""`collect report`: where the time of a task went, and its errors by cause."""
+
+import statistics
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import msgspec
+from cyclopts import Parameter
+
+from node.causes import causes
+from node.cli.failures import FAILED, OK, Failure, clean
+from node.cli.output import emit, facts, table
+from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call
+from node.schema import Run, Shard
+
+if TYPE_CHECKING:
+    from node.client.client import Client
+
+SLOWEST = 5
+ADVICE = {
+    "source": "more `limits.shards` help if the source can serve several readers",
+    "rate limit": "raise it with `collect set TASK rate=NUMBER`",
+    "transforms": "more `limits.shards` use more cores",
+    "sinks": "a larger `limits.batch_records` may help",
+}
+
+
+class Report(msgspec.Struct, kw_only=True):
+    """Times are seconds. `usual`: the median of the other runs that succeeded. `stages`: the sums over all shards."""
+
+    task: str
+    run: Run
+    waited: float | None
+    took: float | None
+    usual: float | None
+    stages: dict[str, float]
+    nodes: list[dict[str, Any]]
+    slowest: list[dict[str, Any]]
+    errors: list[str]
+
+
+def report(
+    ref: Ref,
+    *,
+    run: Annotated[str | None, Parameter(help="The id of a run. By default the last one.")] = None,
+    tenant: Tenant = None,
+    output: Annotated[
+        Literal["table", "json"], Parameter(name=["-o", "--output"], help="Output format.")
+    ] = "table",
+    endpoint: Endpoint = DEFAULT,
+) -> int:
+    """Show where the time of a run went, by stage, node and shard, and the errors by cause.
+
+    For example:
+
+        collect report weather
+    """
+    found = call(endpoint, lambda client: _gather(client, ref, run, tenant))
+    if output == "json":
+        emit(found, [], output)
+    else:
+        print("\n\n".join(_sections(found)))
+    return OK
+
+
+async def _gather(client: "Client", ref: str, wanted: str | None, tenant: str | None) -> Report:
+    task = await client.task(ref, tenant=tenant)
+    runs = await client.runs(task.id)
+    run = next((each for each in runs if each.id == wanted), None) if wanted else task.run
+    if run is None:
+        missing = (
+            f"no run {wanted!r}; `collect show {ref} --runs` lists them"
+            if wanted
+            else f"not run yet; `collect why {ref}` says why"
+        )
+        raise Failure(f"{ref} has {missing}", FAILED)
+    shards = await client.shards(task.id, run=run.id)
+    names = {node.id: node.name for node in (await client.cluster()).nodes}
+    others = [each for each in runs if each.id != run.id]
+    good = [
+        _between(each.started_at, each.finished_at) or 0.0 for each in others if each.state == "succeeded"
+    ]
+    errors = causes(each for each in await client.errors(task.id) if each.run == run.id)
+    earlier = Counter(each.error for each in others if each.error).most_common()
+    return Report(
+        task=task.name or task.id,
+        run=run,
+        waited=_between(run.scheduled_at, run.started_at),
+        took=_between(run.started_at, run.finished_at or task.as_of),
+        usual=statistics.median(good) if good else None,
+        stages={stage: round(sum(shard.seconds.get(stage, 0.0) for shard in shards), 3) for stage in ADVICE},
+        nodes=_by_node(shards, names),
+        slowest=[
+            {"slowest shards": shard.id, "attempts": shard.attempt, **_sums([shard])}
+            for shard in sorted(shards, key=lambda shard: -sum(shard.seconds.values()))[:SLOWEST]
+        ],
+        errors=[
+            *(errors or filter(None, [run.error])),
+            *(f"{count} of the other runs: {error}" for error, count in earlier),
+        ],
+    )
+
+
+def _between(begin: str | None, end: str | None) -> float | None:
+    if begin is None or end is None:
+        return None
+    return max(0.0, (datetime.fromisoformat(end) - datetime.fromisoformat(begin)).total_seconds())
+
+
+def _by_node(shards: Sequence[Shard], names: Mapping[str, str]) -> list[dict[str, Any]]:
+    groups: defaultdict[str, list[Shard]] = defaultdict(list)
+    for shard in shards:
+        if shard.node is not None:
+            groups[names.get(shard.node, shard.node)].append(shard)
+    return [{"node": node, "shards": len(some), **_sums(some)} for node, some in sorted(groups.items())]
+
+
+def _sums(shards: Sequence[Shard]) -> dict[str, Any]:
+    return {
+        "records": sum(shard.records.read for shard in shards),
+        "seconds": round(sum(sum(shard.seconds.values()) for shard in shards), 3),
+    }
+
+
+def _sections(found: Report) -> Iterable[str]:
+    records, times = found.run.records, {"waited": found.waited, "took": found.took, "usually": found.usual}
+    yield facts(
+        {
+            "task": found.task,
+            "run": f"{found.run.id}, {found.run.state}",
+            "records": f"{records.read:,} read, {records.written:,} written, {records.dead:,} set aside",
+            **{name: f"{seconds:,.1f} s" for name, seconds in times.items() if seconds is not None},
+        }
+    )
+    if total := sum(found.stages.values()):
+        most = max(found.stages, key=found.stages.__getitem__)
+        rows = [
+            {"stage": stage, "seconds": spent, "percent": round(100 * spent / total)}
+            for stage, spent in found.stages.items()
+        ]
+        yield f"{table(rows)}\nMost time went to the {most}: {ADVICE[most]}."
+        yield table(found.nodes)
+        yield table(found.slowest)
+    else:
+        yield "No shard has run for long enough to be measured."
+    yield "\n".join(map(clean, ["ERRORS", *found.errors])) if found.errors else "No errors."

@@ -1,0 +1,142 @@
+"""Finds what is wrong with the hosts of a mesh, and what differs between them. Each finding has a remedy."""
+
+from collections.abc import Callable, Iterator, Sequence
+
+import msgspec
+
+from node.schema import Diagnosis
+
+MOST_SKEW = 1.0
+"""Seconds. Schedules may have steps of a second."""
+LEAST_DISK = 1 << 30
+LEAST_FILES = 4096
+LEAST_DAYS = 14
+
+
+class Examination(msgspec.Struct, kw_only=True):
+    """What a node says of itself.
+
+    `unreached`: name -> address of the members that did not answer it. `skew`: name -> seconds by which the clock of a
+    member is surely ahead of its own. `certificate_days`: until it expires. `finds_others`: it has seeds, or uses mDNS.
+    """
+
+    name: str
+    version: str
+    unreached: dict[str, str] = {}
+    skew: dict[str, float] = {}
+    free_bytes: int
+    most_files: int
+    certificate_days: float | None = None
+    finds_others: bool = True
+    plugins: frozenset[str] = frozenset()
+    secrets: frozenset[str] = frozenset()
+    shared_roots: dict[str, str] = {}
+
+
+Nodes = Sequence[Examination]
+Findings = Iterator[tuple[str, str]]
+"""What is wrong, and the remedy."""
+
+
+def _ports(nodes: Nodes) -> Findings:
+    for node in nodes:
+        for name, address in node.unreached.items():
+            yield f"{node.name} gets no answer from {name}", f"allow TCP to {address} and the next two ports"
+
+
+def _clocks(nodes: Nodes) -> Findings:
+    skew, ahead, behind = max(
+        ((by, name, node.name) for node in nodes for name, by in node.skew.items()), default=(0, "", "")
+    )
+    if skew > MOST_SKEW:
+        yield f"the clock of {ahead} is {skew:,.1f} s ahead of {behind}", "run NTP on all hosts"
+
+
+def _disks(nodes: Nodes) -> Findings:
+    for node in nodes:
+        if node.free_bytes < LEAST_DISK:
+            yield (
+                f"{node.name} has only {node.free_bytes >> 20} MiB free",
+                "free some space on the disk of its data directory",
+            )
+
+
+def _files(nodes: Nodes) -> Findings:
+    for node in nodes:
+        if 0 < node.most_files < LEAST_FILES:
+            yield (
+                f"{node.name} may open only {node.most_files} files",
+                "raise `ulimit -Hn` or LimitNOFILE to 8192",
+            )
+
+
+def _certificates(nodes: Nodes) -> Findings:
+    for node in nodes:
+        if (days := node.certificate_days) is not None and days < LEAST_DAYS:
+            when = f"expires in {days:.0f} days" if days > 0 else "has expired"
+            yield f"the certificate of {node.name} {when}", "replace the files http.tls_cert and http.tls_key"
+
+
+def _discovery(nodes: Nodes) -> Findings:
+    if len(nodes) > 1 and not any(node.finds_others for node in nodes):
+        yield (
+            "no node has seeds or mDNS, so the mesh falls apart if all addresses change",
+            "set mesh.seeds in node.toml",
+        )
+
+
+def _versions(nodes: Nodes) -> Findings:
+    if len({node.version for node in nodes}) > 1:
+        yield ", ".join(f"{node.name} runs {node.version}" for node in nodes), "upgrade the older nodes"
+
+
+def _lacking(nodes: Nodes, field: str, remedy: str) -> Findings:
+    known = {name for node in nodes for name in getattr(node, field)}
+    for node in nodes:
+        if missing := known - getattr(node, field):
+            yield f"{node.name} lacks {', '.join(sorted(missing))}", remedy
+
+
+def _roots(nodes: Nodes) -> Findings:
+    first: dict[str, Examination] = {}
+    for node in nodes:
+        for root, fingerprint in node.shared_roots.items():
+            other = first.setdefault(root, node)
+            if other.shared_roots[root] != fingerprint:
+                yield (
+                    f"{node.name} and {other.name} see different folders as the shared root {root}",
+                    "mount the share on both, and restart the node",
+                )
+
+
+CHECKS: dict[str, tuple[Callable[[Nodes], Findings], str]] = {
+    "ports": (_ports, "all live nodes reach each other"),
+    "clocks": (_clocks, f"they agree within {MOST_SKEW:g} s"),
+    "disks": (_disks, f"each has {LEAST_DISK >> 30} GiB free or more"),
+    "open files": (_files, f"each node may open {LEAST_FILES} or more"),
+    "certificates": (_certificates, f"none expires within {LEAST_DAYS} days"),
+    "discovery": (_discovery, "the mesh has seeds or mDNS, or only one node"),
+    "versions": (_versions, "all nodes run the same"),
+    "plugins": (
+        lambda nodes: _lacking(nodes, "plugins", "install the same packages there"),
+        "all nodes have the same",
+    ),
+    "secrets": (
+        lambda nodes: _lacking(nodes, "secrets", "repeat `collect secrets set`"),
+        "all nodes have the same",
+    ),
+    "roots": (_roots, "shared roots are the same folder on all nodes"),
+}
+"""Name -> the check, and what to say if it finds nothing."""
+PROBLEMS = frozenset({"ports", "clocks", "roots"})
+"""Their findings harm tasks now. The others are warnings."""
+
+
+def diagnose(nodes: Nodes) -> Iterator[Diagnosis]:
+    for name, (check, good) in CHECKS.items():
+        yield from [
+            Diagnosis(
+                check=name, state="problem" if name in PROBLEMS else "warning", what=what, remedy=remedy
+            )
+            for what, remedy in check(nodes)
+        ] or [Diagnosis(check=name, state="good", what=good)]

@@ -1,0 +1,63 @@
+"""Each fault of a host is found, and nothing else."""
+
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.client.client import Client
+from node.schema import Diagnosis
+from node.services.doctor.diagnosis import Examination, diagnose
+from node.services.doctor.service import _days_left
+from tests.node.running import RunningNode, ready
+
+SOUND: dict[str, Any] = {
+    "version": "1",
+    "free_bytes": 1 << 40,
+    "most_files": 8192,
+    "shared_roots": {"default": "x"},
+}
+
+
+@pytest.mark.parametrize(
+    ("fault", "told"),
+    [
+        ({"unreached": {"a": "10.0.0.1:8701"}}, "b gets no answer from a"),
+        ({"free_bytes": 5 << 20}, "b has only 5 MiB free"),
+        ({"most_files": 256}, "b may open only 256 files"),
+        (
+            {"certificate_days": _days_left(Path(__file__).parents[3] / "plugins/expired.pem")},
+            "of b has expired",
+        ),
+        ({"finds_others": False}, "no node has seeds or mDNS"),
+        ({"version": "2"}, "a runs 1, b runs 2"),
+        ({"plugins": frozenset({"sink:sql"})}, "a lacks sink:sql"),
+        ({"shared_roots": {"default": "y"}}, "different folders"),
+    ],
+)
+def test_a_fault_is_found(fault: dict[str, Any], told: str) -> None:
+    nodes = Examination(name="a", finds_others=False, **SOUND), Examination(name="b", **SOUND | fault)
+    (found,) = (each for each in diagnose(nodes) if each.state != "good")
+    assert told in found.what
+    assert found.remedy
+
+
+async def test_real_nodes_are_compared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def ahead(_: dict[str, Any]) -> float:
+        return time.time() + 3600
+
+    monkeypatch.setattr("node.services.doctor.service.WITHIN", 30)
+    with closing(RunningNode(tmp_path)) as one:
+        async with Client([one.url]) as client:
+            await client.store_secret("EARLY", "its value")
+            monkeypatch.setattr("node.services.doctor.service._time", ahead)
+            with closing(RunningNode(tmp_path, "second", join=one.token)) as other:
+                await ready(one.app, other.app)
+                found = {
+                    each.check: each for each in await client.request("GET", "/v1/doctor", list[Diagnosis])
+                }
+    assert found["clocks"].what.startswith("the clock of second is 3,")
+    assert found["secrets"].what == "second lacks EARLY"
+    assert found["ports"].state == "good"

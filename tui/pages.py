@@ -1,0 +1,56 @@
+"""Views that are lines of text: more about one task, and the views behind `:`."""
+
+from collections.abc import Awaitable, Callable
+
+import msgspec
+
+from node.client.client import Client
+from node.schema import Diagnosis, Failures, Run
+
+
+async def _why(client: Client, ref: str) -> list[str]:
+    return (await client.why(ref)).reasons
+
+
+async def _errors(client: Client, ref: str) -> list[str]:
+    return (await client.why(ref)).errors
+
+
+async def _log(client: Client, ref: str) -> list[str]:
+    """What happened to the task, the newest first."""
+    lines = [f"{error.at}  {error.step} {error.shard}: {error.reason}" for error in await client.errors(ref)]
+    for run in await client.runs(ref):
+        if run.started_at:
+            lines.append(f"{run.started_at}  run {run.id} began")
+        if run.finished_at:
+            lines.append(f"{run.finished_at}  run {run.id} ended: {_outcome(run)}")
+    return sorted(lines, reverse=True)
+
+
+def _outcome(run: Run) -> str:
+    return ", ".join(filter(None, [run.state, f"{run.records.written:,} records", run.error]))
+
+
+async def _spec(client: Client, ref: str) -> list[str]:
+    return msgspec.json.format(msgspec.json.encode((await client.task(ref)).spec)).decode().splitlines()
+
+
+async def _failures(client: Client, _: str) -> list[str]:
+    groups = (await client.request("GET", "/v1/failures", Failures)).groups
+    return [
+        f"{len(group.tasks):>5,}  {group.cause}  [{' '.join(list(group.tasks.values())[:3])}]"
+        for group in groups
+    ]
+
+
+async def _doctor(client: Client, _: str) -> list[str]:
+    found = await client.request("GET", "/v1/doctor", list[Diagnosis])
+    return [
+        f"{each.state:<8} {each.check:<13} {'; '.join(filter(None, (each.what, each.remedy)))}"
+        for each in found
+    ]
+
+
+Page = Callable[[Client, str], Awaitable[list[str]]]
+OF_TASK: dict[str, Page] = {"why": _why, "errors": _errors, "log": _log, "spec": _spec}
+OF_MESH: dict[str, Page] = {"failures": _failures, "doctor": _doctor}
