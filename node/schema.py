@@ -49,6 +49,7 @@ SinkTables = Annotated[
     about(
         "Where the records go: `plugin`, its options, and for some plugins `key` and `mode`. One table, or a "
         "list of tables. Required, unless there are `sinks`.",
+        [{"plugin": "jsonl", "path": "out/sales"}],
         max_length=MOST_SINKS,
         extra_json_schema={"type": ["object", "array"]},
     ),
@@ -182,7 +183,11 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     """
 
     source: Annotated[
-        PluginTable, about("Where the records come from: `plugin`, and the options of that plugin.")
+        PluginTable,
+        about(
+            "Where the records come from: `plugin`, and the options of that plugin.",
+            {"plugin": "csv", "path": "sales.csv"},
+        ),
     ]
     sink: SinkTables
     name: Annotated[
@@ -225,7 +230,12 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     incremental: IncrementalSpec | None = None
     range: RangeSpec | None = None
     transform: Annotated[
-        list[PluginTable], about("Plugins that change the records on their way, in order.", max_length=64)
+        list[PluginTable],
+        about(
+            "Plugins that change the records on their way, in order.",
+            [{"plugin": "fields", "drop": ["notes"]}],
+            max_length=64,
+        ),
     ] = []
     limits: Limits = Limits()
     retry: Retry = Retry()

@@ -74,7 +74,12 @@ def _kind(option: Option) -> str:
 
 def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     lines = [head, ["---"] * len(head), *rows]
-    return "\n".join("| " + " | ".join(line) + " |" for line in lines)
+    return "\n".join("| " + " | ".join(map(_cell, line)) + " |" for line in lines)
+
+
+def _cell(text: str) -> str:
+    """A line break would end the table."""
+    return re.sub(r"\s*\n\s*", " ", text)
 
 
 # ---- plugins

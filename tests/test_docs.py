@@ -128,6 +128,15 @@ def test_links_lead_somewhere(page: Path) -> None:
         assert not anchor or anchor in _anchors(target), f"{file}#{anchor}"
 
 
+@pytest.mark.parametrize("page", TEXTS, ids=lambda page: str(page.relative_to(ROOT)))
+def test_each_row_of_a_table_is_one_line(page: Path) -> None:
+    assert not re.findall(r"^\| .*[^|\n]$", page.read_text(), re.MULTILINE)
+
+
+def test_the_readme_is_short() -> None:
+    assert len((ROOT / "README.md").read_text().splitlines()) <= 120
+
+
 def _anchors(page: Path) -> set[str]:
     """The anchors that GitHub gives to headings."""
     headings = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
@@ -146,15 +155,17 @@ def test_the_messages_that_are_explained_exist() -> None:
 
 
 @pytest.mark.processes
-def test_the_commands_of_readme_and_tutorial_work(tmp_path: Path) -> None:
+@pytest.mark.parametrize("pages", [["README.md", "docs/tutorial.md"], ["examples/README.md"]], ids=" ".join)
+def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
     """In one terminal, in a folder that has the examples."""
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
-    pages = (ROOT / "README.md", ROOT / "docs" / "tutorial.md")
-    blocks = [block for page in pages for block in BLOCK.findall(page.read_text())]
+    blocks = [block for page in pages for block in BLOCK.findall((ROOT / page).read_text())]
     port = free_ports(5)
+    for name, text in FILES.items():
+        (tmp_path / "examples" / name).write_text(text.replace("8705", str(port + 4)))
     script = "\n".join([SLEEP, *(_script(*block) for block in blocks), "wait"]).replace("8705", str(port + 4))
     done = subprocess.run(
-        ["timeout", "150", "bash", "-c", script],
+        ["timeout", "300", "bash", "-c", script],
         cwd=tmp_path,
         env=_environment(tmp_path, port),
         capture_output=True,
