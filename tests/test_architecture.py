@@ -104,6 +104,9 @@ def label(path: Path) -> str:
 def test_a_core_is_pure(path: Path) -> None:
     """No clock, disk, network, thread or chance of its own; `random.Random` is a type of what is handed in."""
     reached = {module for module, _ in imports(path) if module.split(".")[0] in IMPURE}
+    reached |= {
+        module for module, _ in imports(path) if below(module, ("node.clock", "node.files", "state.storage"))
+    }
     assert not reached, f"imports {sorted(reached)}"
     tree = ast.parse(path.read_text(encoding="utf-8"))
     used = {name.attr for name in ast.walk(tree) if isinstance(name, ast.Attribute)
