@@ -74,7 +74,7 @@ class Contacts:
     def pick_dead(self) -> tuple[NodeId, str] | None:
         """Picks one dead member, with probability dead/alive (Serf, reconnect).
 
-        So the halves of a split mesh meet again soon, while a few members rarely ask for one that is gone for
+        So the halves of a split mesh meet again soon, while a few members rarely ask for a member that is gone for
         good.
         """
         core, dead = self._core, self._dead()

@@ -81,7 +81,7 @@ def layout(name: str) -> Layout:
 
 
 def check_layouts(named: Mapping[str, str]) -> None:
-    """Raises InvalidOption if the option `formats`, field -> layout, names one that does not exist."""
+    """Raises InvalidOption if the option `formats`, field -> layout, names an unknown layout."""
     for field, name in named.items():
         try:
             layout(name)

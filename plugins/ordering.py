@@ -390,7 +390,7 @@ class High(NamedTuple):
         return High(best, text, texts, others)
 
     def joined(self, reported: Any) -> "High":
-        """The highest value including one that another executor reported, in the form of `value`."""
+        """The highest value including a value that another executor reported, in the form of `value`."""
         theirs = begun(reported)
         return High(
             highest(self.best, theirs.best), max(self.text, theirs.text),

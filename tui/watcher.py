@@ -1,4 +1,4 @@
-"""What is known of the mesh at the moment: fetched over HTTP, kept when a node dies, followed by events."""
+"""Fetches the state of the mesh over HTTP, and follows its events. Keeps the last state if a node dies."""
 
 import asyncio
 from collections import deque
@@ -40,7 +40,7 @@ class Watcher:
         self._hear(cluster, events=tuple(self.events), **shown)
 
     async def glance(self) -> None:
-        """Only how the mesh is; for one that is not looked at."""
+        """Fetch only the summary of a mesh that is not on the screen."""
         try:
             self._hear(await self.client.cluster())
         except (Unreachable, ProblemError) as error:

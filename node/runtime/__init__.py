@@ -1,6 +1,8 @@
-"""Between the HTTP API and the core: who serves a request, and how effects become acts.
+"""Carries out what the core decides, on the node's event loop.
 
-`driver` carries out the core's effects (log, bulk plane, runner) and hands events in; `calls` is request and answer
-between nodes; `local` answers for the slots that this node holds; `service` finds who can answer and asks there; `hub`
-keeps an event stream, and `news` those of the whole mesh. All of it runs on the node's event loop.
+- `driver`: hands events to the core, and its effects to log, network and runner
+- `storage`, `compaction`, `promises`: what this node keeps on disk
+- `calls`, `handoff`, `sharing`: questions to other nodes, whole slots, records for all members
+- `health`: whether this node may own slots and take tasks
+- `events`, `locks`, `task_counts`: what several services need
 """

@@ -294,7 +294,7 @@ class CoreDriver:
                 return
 
     def behind(self) -> list[Behind]:
-        """What is durable here and not applied, because an earlier envelope is missing."""
+        """Envelopes that are durable here but not applied, because an earlier envelope is missing."""
         ledgers = self.core.replicator.ledgers
         return self.storage.behind(
             lambda slot, author: ledgers[slot].heads.get(Writer(author), 0) if slot in ledgers else 0

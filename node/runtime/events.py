@@ -66,7 +66,7 @@ class EventStream:
                     return
 
     def since(self, after: int | None) -> list[Event]:
-        """What is remembered of the events after `after`; a "reset" where some are gone."""
+        """The remembered events after `after`. A "reset" stands for forgotten events."""
         if after is None or after == self._last:
             return []
         first = self._memory[0][0] if self._memory else self._last + 1

@@ -109,7 +109,7 @@ LATE = 1.0
 LATE_FOR = 5.0
 """A loop that is late by more than a second for five seconds has no business with leases that others wait for."""
 DEAF_FOR = 5.0
-"""Seconds; what a member says at once to one that is new has come by then."""
+"""Seconds in which the first messages of other members reach a new member."""
 BEHIND = 5000
 BEHIND_FOR = 3.0
 """So many envelopes, several times what is under way at full load, are lacking for so many seconds."""

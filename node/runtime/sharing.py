@@ -1,4 +1,4 @@
-"""Has the thread of membership act on what all members share: join tokens, verdicts, keys, records of the commons."""
+"""Changes join tokens, keys and records of the commons, on the thread of membership."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -23,6 +23,6 @@ async def keep(membership: Membership, act: Callable[[Enrollment], Coroutine[Any
             return await membership.keep(act)
     except (OSError, TimeoutError) as error:
         reason = getattr(error, "strerror", None) or f"no answer within {WAIT:g} s"
-        detail = f"this node acts on it, but could not put it on its disk: {reason}"
+        detail = f"the change is in effect, but this node could not save it: {reason}"
         # Not 503: clients would ask again, and a key would be rotated once more each time.
         raise Refused(problem(500, "not-durable", detail, state_changed=True)) from None

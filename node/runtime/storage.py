@@ -118,7 +118,7 @@ class Storage:
         return self._loader.released(list(names))
 
     def behind(self, head: Callable[[int, str], int]) -> list[Behind]:
-        """What is durable here and not applied, because an earlier envelope is missing."""
+        """Envelopes that are durable here but not applied, because an earlier envelope is missing."""
         return self._loader.behind(head)
 
     def awaited_files(self) -> set[int]:

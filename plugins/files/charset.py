@@ -20,7 +20,7 @@ _MARKS = (  # UTF-32 first, because its mark begins with that of UTF-16
 
 
 def _lost(error: UnicodeError) -> tuple[str, int]:
-    """Replace bytes that do not decode by one that is no UTF-8 either, so that the record becomes a dead letter."""
+    """Replace bytes that do not decode by a byte that is invalid in UTF-8, so that the record becomes a dead letter."""
     assert isinstance(error, UnicodeDecodeError)
     return "\udcff", error.end
 

@@ -6,7 +6,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import IO, cast
 
 FIRST, LARGEST = 1 << 16, 1 << 23
-"""Bytes of a block. Blocks grow while a file is read in order; whoever looks at a few bytes gets few."""
+"""Bytes of a block. Blocks grow while a file is read in order. A short read fetches a small block."""
 
 Fetch = Callable[[int, int], bytes]
 """Gives the bytes of the file between two offsets."""

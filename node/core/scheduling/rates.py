@@ -1,4 +1,4 @@
-"""How the rate limit of a task is divided among its shards."""
+"""Divides the rate limit of a task among its shards. `Leasing._send_rates` sends the shares to running shards."""
 
 from node.schema import Limits
 

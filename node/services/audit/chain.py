@@ -1,7 +1,7 @@
 """The audit log of one node: a chain of entries, each with the hash of the one before it.
 
 The entries are lines of JSON in the folder `audit` of the data directory. A file is named after the number of its first
-entry. Who changes or removes an entry breaks the chain behind it. Who makes the chain anew from there is found out by
+entry. A changed or removed entry breaks the chain behind it. A chain that was rewritten from there contradicts
 the heads that other members remember (`node.security.audit_heads`).
 """
 

@@ -63,7 +63,7 @@ class Admission:
         return JoinKey(mesh=key.mesh_id, generation=key.generation)
 
     async def revoke(self, node: str, *, keep_key: bool) -> Verdict:
-        """First the verdict, then the key: whoever hears of the new key has heard who must not get it."""
+        """Revoke first, then rotate the key. So no member passes the new key to the revoked node."""
         entry = self._find(node, [entry for entry in self._roster.entries() if not entry.revoked])
         if entry.id == self._me:
             raise refuse(409, "oneself", "a node cannot shut itself out: ask another node to")

@@ -61,7 +61,7 @@ async def tokens(request: web.Request) -> web.Response:
 
 
 async def withdraw(request: web.Request) -> web.Response:
-    """Nobody gets in by it any more; who did stays."""
+    """The token admits no more nodes. Nodes that joined with it stay."""
     check_parameters(request)
     return json_answer(await part(request, Admission).withdraw(request.match_info["id"]))
 

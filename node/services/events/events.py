@@ -18,7 +18,7 @@ from node.runtime.calls import NoAnswer, Rpc
 from node.runtime.events import Event, EventStream
 
 PATIENCE = 10.0
-"""Seconds for which a node holds a question about news; who asks waits so long again."""
+"""Seconds for which a node holds a question about events. The asking node waits twice as long."""
 PAUSE = 1.0
 """Seconds between two looks at who lives, and after a question without an answer."""
 LINGER = 60.0

@@ -162,7 +162,7 @@ async def exported(
     seen = ""
     while at is not None:
         answer = await ask(node, {"path": sink["path"], "plugin": sink["plugin"], "at": at, "seen": seen})
-        seen = answer.get("seen", "")  # an older version does not tell
+        seen = answer.get("seen", "")
         if answer["data"]:
             yield bytes(answer["data"])
         at = answer["next"]

@@ -1,12 +1,14 @@
-"""In which region a new task is at home.
+"""Chooses the home region of a new task. The first rule that applies decides:
 
-In the region that the task names. Else, for a named task, in the region where it is already. Else in the region nearest
-to its target, if the source names a host and all files are on shared roots. Else in the region of the node that was
-asked. A region without enough replicas for `on_partition = "pause"` gets no such task.
+1. The task names a region.
+2. A task of this name exists in a region.
+3. The source names a host, and all files are on shared roots: the region nearest to that host.
+4. The region of the node that was asked.
 
-How near a region is: the time of a TCP connect, measured by one of its nodes. A submit does not wait for that, so the
-first task of a new target is at home in the region of the node that was asked. The address must pass the same rules as
-the plugins' (`plugins.net`), and nothing is sent to the target.
+A task with `on_partition = "pause"` goes only to a region with enough replicas for it.
+
+One node of each region measures the time of a TCP connect to the host, and sends nothing. The address must pass the
+rules of `plugins.net`. A submit does not wait for the measurement, so rule 4 decides for the first task of a new host.
 """
 
 import asyncio

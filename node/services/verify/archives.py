@@ -73,8 +73,9 @@ class ArchiveCheck:
         return found
 
     async def row(self, arguments: dict[str, Any]) -> Any:
-        """The row of an archived batch, None where this node has none that is sound. What is known of it since, where
-        it is alive again, is in it too.
+        """The row of an archived batch, with the facts that came after it was archived.
+
+        None: this node has no sound row.
         """
         slot, batch = arguments["slot"], arguments["batch"]
         ledger = self._core.replicator.ledgers.get(slot)

@@ -193,7 +193,7 @@ def gone(
 
 
 def behind(slot: int, known: Heads, now: Mapping[str, Heads]) -> list[Finding]:
-    """Who still lacks what was known on some node before the last look. `now`: node -> its heads."""
+    """The nodes that still lack envelopes which another node had at the last check. `now`: node -> its heads."""
     return [
         Finding(
             kind="replica",

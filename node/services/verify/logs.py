@@ -59,7 +59,7 @@ class DiskCheck:
         }
 
     async def behind(self, _: dict[str, Any]) -> Any:
-        """What is on the disk and not applied, for want of an earlier envelope."""
+        """Envelopes that are on disk but not applied, because an earlier envelope is missing."""
         return [list(found) for found in self._driver.behind()]
 
     def _read(self, entries: list[Entry]) -> tuple[int, list[list[Any]]]:
