@@ -46,6 +46,7 @@ from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
 from node.runtime.health import CHECK_EVERY, NodeHealth, StopConditions
 from node.runtime.locks import Locks
+from node.runtime.settings import MeshSettings
 from node.runtime.storage import Storage
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import ACCESS_FILE, AccessTokens
@@ -53,6 +54,7 @@ from node.security.audit_heads import HEADS_FILE, AuditHeads
 from node.security.data_keys import DataKeys
 from node.security.keyring import KeyRing
 from node.security.keys import boot_floor, load_keys, next_boot, raise_boot
+from node.security.revisions import SETTINGS_FILE, Revisions
 from node.security.roster import ROSTER_FILE, Roster
 from node.service import Background, Host, Service, make_services
 from node.services import SERVICES
@@ -117,6 +119,7 @@ class App:
         registry, rules = Registry.installed(), NetworkRules(**msgspec.structs.asdict(config.network))
         roots = roots_of(config)
         self.access, audit_heads = _load_commons(data.path)
+        revisions = Revisions.load(data.path / SETTINGS_FILE, time.time())
 
         secrets, storage = _open_data(config, salvage=self._salvage)
         self.core = _new_core(config, keys.id, boot, registry, storage, founded=start.founded)
@@ -180,7 +183,12 @@ class App:
         self.membership = Membership(
             context,
             Identity.load(
-                data.path, keys=keys, boot=boot, ring=ring, roster=roster, commons=(self.access, audit_heads)
+                data.path,
+                keys=keys,
+                boot=boot,
+                ring=ring,
+                roster=roster,
+                commons=(revisions, self.access, audit_heads),
             ),
             self._membership_settings(),
             on_change=self._member_changed,
@@ -194,6 +202,7 @@ class App:
 
         host = Host(
             config=config,
+            settings=MeshSettings(self.me, revisions, self.membership),
             version=self.version,
             mesh_id=start.cluster.mesh_id,
             data=data.path,

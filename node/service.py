@@ -17,6 +17,7 @@ from structlog import get_logger
 from node.api.app import Guard, Witness
 from node.api.route import Route
 from node.config.config import Config
+from node.config.setting import Setting
 from node.core.machine import Core
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
@@ -26,6 +27,7 @@ from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
 from node.runtime.health import NodeHealth
 from node.runtime.locks import Locks
+from node.runtime.settings import MeshSettings
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import AccessTokens
 from node.security.audit_heads import AuditHeads
@@ -61,6 +63,7 @@ class Host:
     """
 
     config: Config
+    settings: MeshSettings
     version: str
     mesh_id: str
     data: Path
@@ -95,11 +98,13 @@ class Service:
     """A capability. Every part is optional.
 
     `routes`: its HTTP operations. `parts`: the objects that its handlers get with `part(request, Type)`.
+    `settings`: its keys in the settings of the mesh. It reads their values from `host.settings`.
     `calls`: name -> what other nodes may ask of this node; the names are wire format.
     `guards`: may refuse any HTTP request. `witnesses`: see each answer. `checks`: may refuse a submit.
     """
 
     routes: ClassVar[Sequence[Route]] = ()
+    settings: ClassVar[Sequence[Setting[Any]]] = ()
     parts: Sequence[object] = ()
     calls: Mapping[str, Operation] = MappingProxyType({})
     guards: Sequence[Guard] = ()
@@ -125,6 +130,7 @@ def make_services(kinds: Iterable[type[Service]], host: Host) -> None:
     """Make the services, and answer the calls of other nodes. Raises ValueError if two share the name of a call."""
     calls: dict[str, Operation] = {}
     for kind in kinds:
+        host.settings.declare(kind.settings)
         service = kind(host)
         if doubles := calls.keys() & service.calls.keys():
             raise ValueError(f"two services answer the call {min(doubles)}")

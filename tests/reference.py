@@ -1,7 +1,7 @@
 """`make docs`: writes the generated parts of docs/ from the code that they describe.
 
 A page marks such a part with the comments `<!-- generated: NAME -->` and `<!-- end -->`. `NAME` is "task",
-"commands", "node flags", "plugins", or a kind and a name of a plugin, such as "sink csv".
+"commands", "node flags", "settings", "plugins", or a kind and a name of a plugin, such as "sink csv".
 """
 
 import re
@@ -16,6 +16,7 @@ from unittest.mock import patch
 from node.cli.app import build
 from node.cli.node_flags import build_parser
 from node.schema import TaskFile
+from node.services import SERVICES
 from plugins.options import schema
 from plugins.reference import Option, tables
 from plugins.registry import PluginInfo, Registry
@@ -46,6 +47,9 @@ def make(name: str) -> str:
             return _commands()
         case ["node", "flags"]:
             return _node_flags()
+        case ["settings"]:
+            rows = [(f"`{setting.key}`", setting.about) for kind in SERVICES for setting in kind.settings]
+            return _table(("key", "meaning"), sorted(rows))
         case ["plugins"]:
             return _plugins()
         case [role, plugin]:

@@ -124,7 +124,7 @@ def if_match(request: web.Request) -> int | None:
     if text == "*":
         return None
     if not (text.isascii() and text.isdigit() and len(text) < 20):
-        raise bad_parameter("If-Match", "must be the ETag of a task", value=text[:64])
+        raise bad_parameter("If-Match", "must be the ETag of an earlier answer", value=text[:64])
     return int(text)
 
 

@@ -52,6 +52,17 @@ GROUPS = {
         "Make the key of the backup, see how far it is, and try it.",
         {"key": "backup:key", "status": "backup:status", "drill": "backup:drill"},
     ),
+    "config": (
+        "Show and change the settings of the whole mesh.",
+        {
+            "list": "settings:list_settings",
+            "get": "settings:get",
+            "set": "settings:set_settings",
+            "unset": "settings:unset",
+            "history": "settings:history",
+            "rollback": "settings:rollback",
+        },
+    ),
     "plugins": (None, {"": "plugins:list_plugins", "show": "plugins:show", "new": "package:new"}),
     "bench": (
         "Measure the speed of a mesh.",

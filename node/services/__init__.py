@@ -12,7 +12,9 @@ from node.services.events.service import Events
 from node.services.locks.service import LockService
 from node.services.metrics.service import Metrics
 from node.services.page.service import Page
+from node.services.resources.service import Resources
 from node.services.secrets.service import SecretService
+from node.services.settings.service import SettingService
 from node.services.stores.service import Stores
 from node.services.tasks.service import Tasks
 from node.services.verify.service import Verify
@@ -20,6 +22,8 @@ from node.services.verify.service import Verify
 SERVICES: tuple[type[Service], ...] = (
     Tasks,
     Cluster,
+    SettingService,
+    Resources,
     Events,
     LockService,
     CacheService,

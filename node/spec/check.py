@@ -234,7 +234,7 @@ def convert_fields(
         if not isinstance(key, str) or key not in fields:
             problems.unknown_key(pointer, str(key), fields)
         else:
-            ok, converted = _convert(fields[key].type, value, f"{pointer}/{escape(key)}", problems)
+            ok, converted = convert_value(fields[key].type, value, f"{pointer}/{escape(key)}", problems)
             if ok:
                 values[fields[key].name] = converted
     for name, field in fields.items():
@@ -245,8 +245,8 @@ def convert_fields(
     return shape(**values)
 
 
-def _convert(type_: Any, value: Any, pointer: str, problems: Problems) -> tuple[bool, Any]:
-    section = next(filter(_is_struct, _parts(type_)), None)
+def convert_value(type_: Any, value: Any, pointer: str, problems: Problems) -> tuple[bool, Any]:
+    section = next(filter(is_struct, type_parts(type_)), None)
     if section is not None and value is not None:
         converted = convert_fields(section, value, pointer, problems)
         return converted is not None, converted
@@ -257,16 +257,16 @@ def _convert(type_: Any, value: Any, pointer: str, problems: Problems) -> tuple[
     return False, None
 
 
-def _is_struct(type_: Any) -> bool:
+def is_struct(type_: Any) -> bool:
     return isinstance(type_, type) and issubclass(type_, msgspec.Struct)
 
 
-def _parts(type_: Any) -> Iterator[Any]:
+def type_parts(type_: Any) -> Iterator[Any]:
     """The type itself, then the members of its unions and the metadata of its `Annotated` types."""
     yield type_
     if get_origin(type_) in (Annotated, Union, UnionType):
         for part in get_args(type_):
-            yield from _parts(part)
+            yield from type_parts(part)
 
 
 def explain(error: msgspec.ValidationError, type_: Any, value: Any, pointer: str, problems: Problems) -> None:
@@ -275,7 +275,7 @@ def explain(error: msgspec.ValidationError, type_: Any, value: Any, pointer: str
     if words and isinstance(value, str):
         problems.unknown(pointer, "value", value, words)
         return
-    if {NAME, TASK_NAME}.intersection(_parts(type_)) and isinstance(value, str):
+    if {NAME, TASK_NAME}.intersection(type_parts(type_)) and isinstance(value, str):
         problems.add(
             pointer,
             f"{shown(value)!r} is not a valid name",
@@ -299,7 +299,7 @@ def split(error: msgspec.ValidationError) -> tuple[str, str]:
 
 def choices(type_: Any) -> list[str]:
     """The words that a Literal type allows; [] for any other type."""
-    for part in _parts(type_):
+    for part in type_parts(type_):
         if get_origin(part) is Literal:
             return [str(word) for word in get_args(part)]
     return []

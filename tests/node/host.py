@@ -5,11 +5,11 @@ data directory are real.
 """
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, closing
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 from gossip.identity import NodeId
@@ -25,12 +25,15 @@ from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
 from node.runtime.health import NodeHealth
 from node.runtime.locks import Locks
+from node.runtime.settings import MeshSettings
 from node.runtime.storage import Storage
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import AccessTokens
 from node.security.audit_heads import AuditHeads
+from node.security.commons import Commons, R
 from node.security.keyring import KeyRing
 from node.security.keys import new_cluster_key
+from node.security.revisions import Revisions
 from node.security.roster import Roster
 from node.service import Background, Host, Service, make_services
 from node.services import SERVICES
@@ -73,6 +76,21 @@ class DeskDriver(CoreDriver):
         return self._desk.levels[ticket]
 
 
+class Alone:
+    """The membership of a node that has nobody to tell of a change."""
+
+    alive = True
+
+    def __init__(self, retire: Callable[[NodeId], None] | None = None) -> None:
+        self.retire = retire
+
+    async def keep(self, act: Callable[["Alone"], Any]) -> Any:
+        return await act(self)
+
+    async def share(self, commons: Commons[R], *records: R) -> None:
+        commons.join(records, time.time())
+
+
 def archive(compactor: Compactor, slot: int, batch: str) -> None:
     """Move a batch into the archive, in whatever state its tasks are."""
     tenant = compactor.core.replicator.ledger(slot).batches[batch].tenant
@@ -104,13 +122,14 @@ async def host_of(
         try:
             yield Host(
                 config=config,
+                settings=MeshSettings(desk.name, Revisions(), cast(Membership, Alone())),
                 version="1.2.3",
                 mesh_id="mesh",
                 data=data.path,
                 core=desk.core,
                 driver=driver,
                 counts=TaskCounts(desk.core, driver.storage.batches.archive.counts),
-                membership=cast(Membership, SimpleNamespace(retire=retire)),
+                membership=cast(Membership, Alone(retire)),
                 roster=roster,
                 ring=KeyRing(new_cluster_key()),
                 health=health,

@@ -236,8 +236,9 @@ class Results:
     def _failed(self, work: LiveTask, run: LiveRun, shard: LiveShard, report: Report) -> None:
         shard.error, shard.code = report.error, report.code
         shard.count_failure(self.table.now, waits=report.patience is not None)
-        if _goes_on(shard, report, work.effective.retry, self.table.now):
-            delay = self._delay(shard, report, work.effective.retry)
+        retry = self.table.default_retry if work.effective.retry == Retry() else work.effective.retry
+        if _goes_on(shard, report, retry, self.table.now):
+            delay = self._delay(shard, report, retry)
             shard.release()
             shard.attempt += 1
             shard.retry_at = self.table.now + delay

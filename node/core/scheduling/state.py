@@ -9,6 +9,7 @@ from gossip.identity import NodeId
 from node.core.protocol.effects import Effect, Notice
 from node.core.scheduling.queue import Backlog, BulkGroup, Item
 from node.core.scheduling.task import LiveTask, TaskIndex, WorkKey
+from node.schema import Retry
 from sharding.ids import TaskId
 from sharding.ownership import Ownership, Token, next_token
 from state import facts as model
@@ -53,6 +54,8 @@ class SchedulerState:
         self.catch_up = CatchUp(replicator.synced)
         self.now = 0.0
         self.wall_ms = 0
+        self.default_retry = Retry()
+        """For tasks that have no retry policy of their own."""
         self.unsaved: dict[tuple[int, str], int] = {}
         """(slot, batch) -> the log write that makes the newest request of a user about this batch durable here."""
         self._left: set[int] = set()

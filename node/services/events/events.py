@@ -17,6 +17,8 @@ from node.problems import Refused
 from node.runtime.calls import NoAnswer, Rpc
 from node.runtime.events import Event, EventStream
 
+OF_EVERY_NODE = ("member", "settings", "settings-conflict", "reset")
+"""Kinds of events that each node makes by itself. They are not passed on."""
 PATIENCE = 10.0
 """Seconds for which a node holds a question about events. The asking node waits twice as long."""
 PAUSE = 1.0
@@ -77,7 +79,7 @@ class MeshEvents:
             Recent(
                 self.epoch,
                 some[-1][0] if some else self.own.last,
-                [(kind, data) for _, kind, data in some if kind not in ("member", "reset")],
+                [(kind, data) for _, kind, data in some if kind not in OF_EVERY_NODE],
                 gap=any(kind == "reset" for _, kind, _ in events),
             )
         )

@@ -98,7 +98,8 @@ ROUTES = (
         name="read_events",
         about="What happens to the nodes and tasks, as server-sent events; goes on after Last-Event-ID. A node by "
         "itself tells of the tasks that it stewards (`steward` of a task). Kinds: `task` (its `state`), `batch` (of "
-        "more than 16 small ones that ended together: their number and the first), `member`, `reset`.",
+        "more than 16 small ones that ended together: their number and the first), `member`, `settings`, "
+        "`settings-conflict`, `reset`.",
         tag="mesh",
         role="viewer",
         parameters=(

@@ -1,8 +1,11 @@
 """Tasks: create, list, read, change and export them."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
+from node.config.setting import Setting
+from node.problems import refuse
+from node.schema import Retry
 from node.service import Host, Metric, Service
 from node.services.tasks import bulk_routes, histories, routes
 from node.services.tasks.failures import FailureReport
@@ -10,9 +13,17 @@ from node.services.tasks.metrics import metrics_of
 from node.services.tasks.plan import SubmitPlans
 from node.services.tasks.router import TaskRouter
 
+RETRY = Setting(
+    "tasks.retry", Retry, Retry(), "The table `[retry]` of all tasks that change none of its defaults."
+)
+REFUSE = Setting(
+    "tasks.refuse", str, "", "Refuse submits, and give this text as the reason. Existing tasks go on."
+)
+
 
 class Tasks(Service):
     routes = (*routes.ROUTES, *bulk_routes.ROUTES, *histories.ROUTES)
+    settings = (RETRY, REFUSE)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
@@ -20,12 +31,22 @@ class Tasks(Service):
         history = histories.Histories(host, self._router)
         self.parts = (self._router, history, SubmitPlans(host, self._router), FailureReport(self._router))
         self.calls = {**self._router.operations(), **history.operations, "create": self._create}
+        self.checks = (self._check_open,)
+        host.settings.listen(RETRY.key, self._apply_retry)
 
     async def _create(self, arguments: dict[str, Any]) -> list[str]:
         """Submit a task file for another service. Answers the ids when the tasks are durable."""
         with routes.refused_if_invalid():
             specs = self._router.checker().check_file(arguments["task"])
         return (await self._router.submit(specs, key=arguments["key"], durability=None)).ids
+
+    def _apply_retry(self) -> None:
+        self.host.core.table.default_retry = self.host.settings.get(RETRY)
+
+    async def _check_open(self, _tenant: str, _specs: Sequence[bytes]) -> None:
+        if reason := self.host.settings.get(REFUSE):
+            remedy = f"an admin ends that with `collect config unset {REFUSE.key}`"
+            raise refuse(409, "closed", f"the mesh takes no new tasks: {reason}; {remedy}")
 
     async def run(self) -> None:
         await self._router.nearest.run()

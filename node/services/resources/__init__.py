@@ -1,0 +1,1 @@
+"""What tasks may use: places and memory on each node."""

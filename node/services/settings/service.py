@@ -1,0 +1,59 @@
+"""Applies the changes that other nodes make to the settings, and tells of them as events."""
+
+import asyncio
+from collections.abc import Iterable, Sequence
+
+from structlog import get_logger
+
+from node.security.revisions import Revision, conflicts
+from node.service import Host, Metric, Service
+from node.services.settings import routes
+from node.services.settings.members import SettingMembers
+from node.services.settings.view import SettingsView
+
+EVERY = 0.25
+"""Seconds between two looks for revisions that have arrived or ended."""
+
+log = get_logger(__name__)
+
+
+class SettingService(Service):
+    routes = routes.ROUTES
+
+    def __init__(self, host: Host) -> None:
+        super().__init__(host)
+        members = SettingMembers(host)
+        self.parts = (members, host.settings)
+        self.calls = {"settings-revision": members.revision_here, "settings-check": members.check_here}
+
+    async def metrics(self) -> Iterable[Metric]:
+        about = "The revision of the settings that this node applies."
+        return (Metric("collect_settings_revision", "gauge", about, self.host.settings.revision),)
+
+    def warnings(self) -> Iterable[str]:
+        for key in self.host.settings.rejected:
+            yield f"this node cannot use the value of the setting {key}; change it with `collect config set`"
+
+    async def run(self) -> None:
+        settings = self.host.settings
+        while True:
+            before = settings.applied
+            await asyncio.sleep(EVERY)
+            settings.refresh()
+            if settings.applied is not before:
+                self._tell(before, settings.applied)
+
+    def _tell(self, before: Sequence[Revision], after: Sequence[Revision]) -> None:
+        """Like a change of the members, this is an event on every node."""
+        known, events = {revision.stamp for revision in before}, self.host.events
+        for revision in after:
+            if revision.stamp not in known:
+                events.publish(
+                    "settings",
+                    {"revision": revision.number, "who": revision.who, "keys": list(revision.edits)},
+                )
+        for conflict in conflicts(after):
+            if not known.issuperset((conflict.lost.stamp, conflict.won.stamp)):
+                told = SettingsView(self.host, admin=False).conflict(conflict)
+                log.warning("two nodes changed a setting without hearing each other", **told)
+                events.publish("settings-conflict", told)
