@@ -119,11 +119,6 @@ class Chain:
         if not self._store.has(opened):
             self._store.create(opened, msgspec.json.encode(Opened(run=run, generation=generation)))
 
-    @property
-    def exists(self) -> bool:
-        """Whether `make` was called, and the run was not removed since."""
-        return self._shard in self._store.folders(self._run)
-
     def read(self) -> list[Commit]:
         """The records in order. The seal, if there is one, is last."""
         commits: list[Commit] = []
@@ -211,8 +206,12 @@ def _sum_of(marks: list[Marker]) -> Marker:
 
 def runs(store: Store) -> list[Opened]:
     """All runs that were opened on this folder."""
-    found = (_load(store, f"{COMMITS}/{run}/{OPENED}", Opened) for run in store.folders(COMMITS))
-    return [opened for opened in found if opened is not None]
+    return [opened for opened in openings(store) if opened is not None]
+
+
+def openings(store: Store) -> list[Opened | None]:
+    """The same, with None for each run that has no chain, such as a published run without shards."""
+    return [_load(store, f"{COMMITS}/{run}/{OPENED}", Opened) for run in store.folders(COMMITS)]
 
 
 def chains_of(store: Store, run: str) -> list[Chain]:

@@ -59,6 +59,7 @@ from plugins.files.commits import (
     end_of,
     mark_published,
     markers,
+    openings,
     position_name,
     remove_run,
     runs,
@@ -66,7 +67,7 @@ from plugins.files.commits import (
     same,
     with_marker,
 )
-from plugins.files.manifest import Verdict, judge, manifest
+from plugins.files.manifest import Verdict, judge, manifest, order_of
 from plugins.files.partitions import Partitions, check_partition
 from plugins.files.parts import Part, relieve
 from plugins.files.store import NewFile, disk_errors
@@ -241,7 +242,7 @@ class FileSink:
             self._claim(context.task)
             self._chain.make(context.run, context.generation)
             # check the markers after making the chain: a run that replaces this one later then finds the chain
-            if self._replaced(context.generation, context.run):
+            if not self._is_newest(context) and self._replaced(context.generation, context.run):
                 raise self._superseded()
             commits = self._chain.read()
         self.held = sum(commit.records for commit in commits)
@@ -425,9 +426,10 @@ class FileSink:
         Raises Retryable if a chain or a part is missing. It was removed, or a network file system does not show it
         yet.
         """
+        made = {chain.folder for chain in chains_of(self._store, run.run)}
         for shard in sorted(run.shards):
             chain = Chain.of(self._store, run.run, shard)
-            if run.records and not chain.exists:
+            if run.records and chain.folder not in made:
                 raise self._lost(f"shard {shard}")
             chain.make(run.run, run.generation)
             for commit in chain.seal(run.task, run.run, run.generation):
@@ -440,6 +442,13 @@ class FileSink:
             f"{self._where}: files that this run committed are missing ({what}); restore them and retry, or submit "
             "the task again",
             code="sink-lost",
+        )
+
+    def _is_newest(self, context: SinkContext) -> bool:
+        """Then no run has replaced it. This saves reading the markers, which lie among the chains of all shards."""
+        own = order_of(context.generation, context.run)
+        return all(
+            run is not None and order_of(run.generation, run.run) <= own for run in openings(self._store)
         )
 
     def _replaced(self, generation: int, run: str) -> bool:
