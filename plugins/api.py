@@ -243,6 +243,7 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
     lease.
 
     `batch_records`, `batch_bytes`: aim for batches of about this size, whichever limit is reached first.
+    `structs`: the records are only encoded, so the collector may give a `msgspec.Struct` in place of each dict.
     """
 
     request: CollectRequest
@@ -251,6 +252,7 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
     token: Token = (0, "", 0)
     batch_records: int = 2000
     batch_bytes: int = 1 << 20
+    structs: bool = False
 
 
 class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
@@ -478,6 +480,7 @@ class Sink(Protocol):
     A sink may also have these members:
 
         full          bool: the sink holds as many records as it can. The pipeline then commits at once
+        structs       bool: the sink only encodes records with msgspec, so it takes structs in place of dicts
         held          int, set by `open`: how many records of this shard the sink has stored up to the position that
                       `open` returned. Record counts then stay exact when another node takes over the shard
         high          a JSON value or None. The node sets it before `commit`, the sink stores it with the position,

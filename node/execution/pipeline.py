@@ -163,7 +163,7 @@ class Pipeline:
             self.progress.position = resume
         self._step = self._source_step
         self._collector = collector = await self._plugins.collector()
-        stream = collector.collect(self._plugins.collect_context(resume))
+        stream = collector.collect(self._plugins.collect_context(resume, structs=self._sinks.structs))
         try:
             while (batch := await self._next(stream)) is not None:
                 await self._take(batch)

@@ -183,7 +183,8 @@ class JobPlugins:
             notes=job.notes,
         )
 
-    def collect_context(self, resume: Position) -> CollectContext:
+    def collect_context(self, resume: Position, *, structs: bool = False) -> CollectContext:
+        """`structs`: all sinks take them."""
         records, size = self.batch_limits()
         return CollectContext(
             request=self.request(),
@@ -192,6 +193,7 @@ class JobPlugins:
             token=self.job.token,
             batch_records=records,
             batch_bytes=size,
+            structs=structs and not self.spec.transform and self.job.since is None,
         )
 
     def summary(self, index: int, shards: Sequence[str], records: int) -> RunSummary:

@@ -144,6 +144,11 @@ class ShardSinks:
         return any(sink.fed and getattr(sink.plugin, "full", False) for sink in self._all)
 
     @property
+    def structs(self) -> bool:
+        """All sinks take structs in place of dicts."""
+        return all(getattr(sink.plugin, "structs", False) for sink in self._all)
+
+    @property
     def complete(self) -> bool:
         """No sink waits for a reading of its own, so the last commit is the lowest position of all sinks."""
         return all(sink.fed or sink.finished for sink in self._all)

@@ -19,6 +19,7 @@ from plugins.files.casts import DOMAINS, Cast, cast
 from plugins.files.charset import recoded
 from plugins.files.dialect import CsvOptions
 from plugins.files.lines import BOM, Text, blocks, last_lines, line_end_of, read_some, without_last
+from plugins.files.rows import records_of
 from plugins.files.shards import Segment
 from plugins.files.source import SAMPLE, Choose, Chunk, Reader
 from plugins.selection import check_field, layout_of
@@ -306,7 +307,7 @@ class CsvReader(Reader):
             ]
         if self._casts:
             good = self._typed(good, chunk)
-        chunk.records += [dict(zip(columns, row)) for row in good]  # noqa: B905 -- hot, and checked above
+        chunk.records += records_of(columns, good, structs=self.structs)
 
     def _fitted(self, row: list[Any], chunk: Chunk) -> list[Any] | None:
         """The row with as many fields as there are columns. None if it is no record."""

@@ -86,6 +86,10 @@ class JsonlSink(FileSink):
     Options = JsonlSinkOptions
     format = "jsonl"
 
+    @property
+    def structs(self) -> bool:
+        return self._partitions is None
+
     def _encode(self, records: Sequence[Record]) -> bytes:
         try:
             return _encoder.encode_lines(records)

@@ -141,6 +141,8 @@ class Reader:
     at_once = AT_ONCE
     """Records that are parsed together."""
     selection: Selection | None = None
+    structs = False
+    """Whether records may be structs."""
     position = 0
     _end: int | None = None
     """Where the segment ends, if positions count records."""
@@ -271,6 +273,7 @@ class FileCollector:
         while found := await self._do(next, segments, None):
             number, segment = found
             reader = await self._do(self._reader, segment, self._choose(context))
+            reader.structs = context.structs and reader.selection is None and not self._options.file_field
             try:
                 while (chunk := await self._do(reader.take, most, context.batch_bytes)).scanned:
                     end = [number, reader.position] if bundle else reader.position
