@@ -139,7 +139,7 @@ def converter(kind: type[Options]) -> Callable[[Mapping[str, Any]], Options]:
     """A faster `decode` for many tables. It may raise msgspec.ValidationError, which explains nothing."""
     if _secret_paths(kind):
         return functools.partial(decode, kind)
-    return lambda data: msgspec.convert(data, kind)
+    return functools.partial(msgspec.convert, type=kind)
 
 
 def secrets(kind: type[msgspec.Struct], data: Mapping[str, Any]) -> list[str]:

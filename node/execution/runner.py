@@ -93,6 +93,7 @@ class Runner:
         self._tally = Tally()
         self._entries: dict[JobKey, _Entry] = {}
         self._bundles: list[BundleRun] = []
+        """Only the first one runs: bundles that took turns would all end late, in many small reports."""
         self._prompt: set[tuple[str, ...]] = set()
         """Sources and sinks that have run a job together without waiting."""
         self._ended: asyncio.Event | None = None
@@ -158,7 +159,8 @@ class Runner:
         if isinstance(jobs, Bundle) and not self._closed:
             if (run := self._together(jobs)) is not None:
                 self._bundles.append(run)
-                self._loop.add(run)
+                if len(self._bundles) == 1:
+                    self._loop.add(run)
                 return
             self._on_report(BundleReport(jobs, [], 0.0, last=True))
         for job in jobs:
@@ -304,10 +306,12 @@ class Runner:
         self._dissolve(run)
 
     def _dissolve(self, run: BundleRun) -> None:
-        """End the bundle. A member that waits for its source is interrupted, and starts again."""
+        """End the first bundle, and start the next. A member that waits for its source starts again."""
         if run not in self._bundles:
             return
         self._bundles.remove(run)
+        if self._bundles:
+            self._loop.add(self._bundles[0])
         if run.current is not None:
             entry = self._entries[run.current] = _Entry(run.bundle.job(run.current))
             entry.control = run.control

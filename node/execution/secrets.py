@@ -41,10 +41,11 @@ class Secrets:
     ) -> None:
         self.folder, self.cipher = folder, cipher
         self._environment = os.environ if environment is None else environment
+        self._variables = {key[len(PREFIX) :] for key in self._environment if key.startswith(PREFIX)}
 
     def names(self) -> frozenset[str]:
         """The names of the secrets that this node has. Values are not read."""
-        found = {key[len(PREFIX) :] for key in self._environment if key.startswith(PREFIX)}
+        found = set(self._variables)
         if self.folder is not None:
             with contextlib.suppress(OSError):  # an unreadable folder counts as empty
                 found.update(entry.name for entry in self.folder.iterdir())

@@ -6,7 +6,6 @@ from typing import Any
 
 from gossip.member import State
 from node.core import user_facts
-from node.core.protocol.jobs import BundleReport, Counts
 from node.core.scheduling import state as table
 from node.core.scheduling import steward as handing
 from node.core.scheduling.executor import Executor
@@ -173,17 +172,18 @@ def bulk_leases_vanish_with_their_node() -> list[Change]:
 
 
 @planted
-def a_dissolved_bundle_has_succeeded() -> list[Change]:
-    """The last report of a bundle counts for all its members."""
+def members_leave_a_bundle_without_a_lease() -> list[Change]:
+    """An executor forgets the jobs that go on by themselves after their bundle."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def report_bundle(self: Executor, report: BundleReport, now: float) -> Any:
-            rest = [(Counts(), list(report.bundle.specs))] if report.last else []
-            return real(self, report, now) + rest
+        def unbundle(self: Executor, bundle: Any, keys: Any = None) -> None:
+            before = dict(self._leases)
+            real(self, bundle, keys)
+            self._leases = before
 
-        return report_bundle
+        return unbundle
 
-    return [around(Executor, "report_bundle", wrap)]
+    return [around(Executor, "_unbundle", wrap)]
 
 
 @planted

@@ -32,6 +32,8 @@ AHEAD = 0.1
 MAX_SHORT = 2000
 QUICK = 0.0005
 """Seconds. If solo jobs take less, a steward gains nothing by sending them to another node."""
+QUICK_FOR = 1.0
+"""Seconds for which that is assumed of the next jobs too, unless a bundle is dissolved."""
 SHORT = ("solo", "publish")
 """The kinds of jobs that need credit for short jobs."""
 REPEAT = 1.0
@@ -100,6 +102,7 @@ class Executor:
         self._leases: dict[JobKey, _Lease] = {}
         self._final: dict[JobKey, tuple[Report, NodeId, float]] = {}
         self._bundles: dict[Bundle, _BundleLease] = {}
+        self._quick_until = -math.inf
         self._short = 0
         self._mean = AHEAD / concurrency
         self._outbox: dict[NodeId, list[Report]] = {}
@@ -111,11 +114,15 @@ class Executor:
 
     @property
     def running(self) -> int:
-        return len(self._leases) + sum([len(held.members) for held in self._bundles.values()])
+        return len(self._leases) + self.bundled
 
-    def free_soon(self) -> bool:
+    @property
+    def bundled(self) -> int:
+        return sum([len(held.members) for held in self._bundles.values()])
+
+    def free_soon(self, now: float) -> bool:
         """Whether bundles of quick jobs run here, so that their credit is back within moments."""
-        return bool(self._bundles) and self._mean < QUICK
+        return now < self._quick_until and not self.paused
 
     @property
     def busy(self) -> int:
@@ -256,6 +263,10 @@ class Executor:
                 found.append((counts, together))
         if count := sum(len(keys) for _, keys in report.done):
             self._took(report.seconds / count, count)
+            if report.seconds / count < QUICK:
+                self._quick_until = now + QUICK_FOR
+        if report.last and members:
+            self._quick_until = -math.inf
         if report.last and bundle in self._bundles:
             self._unbundle(bundle)
         return found
@@ -314,7 +325,7 @@ class Executor:
         If a job's slot has a new steward that has not leased the job yet, both are told.
         """
         for bundle, shared in list(self._bundles.items()):
-            if now - shared.at > HOLDING_INTERVAL / 2:
+            if now - shared.at > 2 * HOLDING_INTERVAL:  # before the steward takes it for lost
                 self._unbundle(bundle)
         keys: dict[NodeId, list[JobKey]] = {peer: [] for peer in sorted(self._peers)}
         for key, held in self._leases.items():

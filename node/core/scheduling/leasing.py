@@ -180,16 +180,24 @@ class Leasing:
             if not self.table.backlog.waiting:
                 return
             room = [self._credit_of(node) for node in self._everyone()]
-            for_short = room[:1] if self._executor.free_soon() else room
             item = self.table.backlog.next(
-                short=any(credit.short > 0 for credit in for_short),
-                long=any(credit.long > 0 for credit in room),
+                short=self._takes_short(room), long=any(credit.long > 0 for credit in room)
             )
             if item is None:
                 return
             given += self._serve(item)
             if given >= MAX_UNITS:
                 return
+
+    def _takes_short(self, room: list[Credit]) -> bool:
+        """Whether to lease short jobs now. `room`: the credits, that of this node first.
+
+        Quick jobs wait until this node has room for many. Otherwise each report would start a smaller bundle, as in the
+        silly window syndrome of TCP (RFC 813).
+        """
+        if self._executor.free_soon(self.table.now):
+            return room[0].short >= max(1, min(BULK_AT_ONCE, self._executor.bundled))
+        return any(credit.short > 0 for credit in room)
 
     def _send_rates(self) -> None:
         """Tell executors the new rates of their jobs."""

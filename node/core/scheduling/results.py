@@ -1,5 +1,7 @@
 """Turns the reports of executors into facts: progress, retries, the end of a run and its cursor."""
 
+import math
+
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.jobs import Counts, JobKey, Report
@@ -346,6 +348,13 @@ class Results:
         if run.unrecorded_ends:
             self.table.write_for(work, "d", run.name, Finished(run.unrecorded_ends), numbered=True)
             run.unrecorded_ends = []
+
+    def hurry(self, key: WorkKey) -> bool:
+        """Whether the task has succeeded in bulk, and that is not written yet. The next `flush` then writes it."""
+        waits = any(key[2] in group.ended() for group in self.table.bulk.get(key[:2], ()))
+        if waits:
+            self._bulk_dirty[key[:2]] = -math.inf
+        return waits
 
     def _flush_bulk(self) -> None:
         """Write the outcomes of a group when none of its tasks is leased any more, or 50 ms after the first outcome."""

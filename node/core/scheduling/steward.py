@@ -31,6 +31,12 @@ MAX_HANDOVER = 256
 UNPARK_INTERVAL = 0.25
 """Seconds between attempts to lease work that no node could take. Shorter costs more CPU if much work waits."""
 HANDOVER_INTERVAL = 1.0
+ADOPT_AT_ONCE = 10_000
+"""Bulk tasks of new slots that are taken up between two ticks: about 40 ms. A node that took up a million at once would
+answer nothing for seconds, and lose its slots for that.
+"""
+SINGLE = 20
+"""A batch or a live task costs about as much as so many bulk tasks."""
 
 
 class Steward:
@@ -53,6 +59,9 @@ class Steward:
         self._touched: set[WorkKey] = set()
         self._adopted: dict[tuple[int, str], set[int]] = {}
         """(slot, batch) -> starts of the parts whose tasks were taken up already."""
+        self._unadopted: dict[int, list[str]] = {}
+        """New slot -> its batches that a later tick takes up, the next one last."""
+        self._allowance = ADOPT_AT_ONCE
         self._recheck_all = False
         self._recheck_at = 0.0
         """When the slots of the nodes that died last can be taken over."""
@@ -142,6 +151,7 @@ class Steward:
 
     def tick(self) -> None:
         table = self.table
+        self._allowance = ADOPT_AT_ONCE
         if table.now >= self._next_unpark:
             self._next_unpark = table.now + UNPARK_INTERVAL
             self.leasing.keep()
@@ -175,7 +185,10 @@ class Steward:
 
     @property
     def _has_changes(self) -> bool:
-        return bool(self._dirty_slots or self._fresh or self._touched or self.results.single_reports)
+        adopts = self._unadopted and self._allowance > 0
+        return bool(
+            adopts or self._dirty_slots or self._fresh or self._touched or self.results.single_reports
+        )
 
     def _apply_changes(self) -> None:
         if self._recheck_all:
@@ -184,13 +197,16 @@ class Steward:
         slots, self._dirty_slots = self._dirty_slots, set()
         for slot in sorted(slots):
             self._recheck(slot)
+        self._adopt_more()
         fresh, self._fresh = self._fresh, set()
         for slot, batch in sorted(fresh):
             if slot in self.table.mine:
                 self._adopt_batch(slot, batch)
         touched, self._touched = self._touched, set()
         for key in sorted(touched):
-            if key[0] in self.table.mine:
+            if self.results.hurry(key):
+                self._touched.add(key)  # the task would run again, so wait until the ledger has its end
+            elif key[0] in self.table.mine:
                 self._refresh(key)
         single_reports, self.results.single_reports = self.results.single_reports, []
         for slot, batch, index, report, sender in single_reports:
@@ -207,7 +223,8 @@ class Steward:
         if mine and slot not in self.table.mine:
             self.table.mine[slot] = None
             self._adopt_slot(slot)
-            if ledger.claim()[1] not in ("", self.table.me) and self.table.has_work(slot):
+            taken = ledger.claim()[1] not in ("", self.table.me)
+            if taken and (slot in self._unadopted or self.table.has_work(slot)):
                 self.table.token(slot)  # at once, or the former steward gets it back on its return
         elif slot in self.table.mine and (not mine or self.table.overtaken(slot)):
             again = mine or self.table.ownership.outvotes(slot, ledger.claim()[1], self.table.now)
@@ -218,8 +235,19 @@ class Steward:
                 self._adopt_slot(slot)
 
     def _adopt_slot(self, slot: int) -> None:
-        for batch in sorted(self.table.replicator.ledger(slot).batches):
-            self._adopt_batch(slot, batch)
+        self._unadopted[slot] = sorted(self.table.replicator.ledger(slot).batches, reverse=True)
+        self._adopt_more()
+
+    def _adopt_more(self) -> None:
+        """Take up batches of new slots, as far as the allowance of this tick goes."""
+        while self._unadopted and self._allowance > 0:
+            slot, names = next(iter(self._unadopted.items()))
+            if not names:
+                del self._unadopted[slot]
+            elif (name := names.pop()) in (batches := self.table.replicator.ledger(slot).batches):
+                live = len(self.table.tasks)
+                self._adopt_batch(slot, name)
+                self._allowance -= len(batches[name].present) + SINGLE * (1 + len(self.table.tasks) - live)
 
     def _release_slot(self, slot: int) -> None:
         """Another node stewards the slot now. Take the leases back and forget its tasks."""
@@ -233,6 +261,7 @@ class Steward:
                 self.leasing.revoke_bulk(group, self.table.mine[slot])
                 self.table.backlog.remove(group)
             self._adopted.pop((slot, batch), None)
+        self._unadopted.pop(slot, None)
         self.leasing.given_up(slot)
         self.table.leave(slot)
 

@@ -73,7 +73,7 @@ def solo(task: str, spec: Any = None, **source: Any) -> Job:
 
 
 class Trial:
-    """Five jobs, of which the third is `odd`. `together`: the tasks that have succeeded in their bundle."""
+    """A bundle of four jobs, the third `odd`, and a bundle of one. `together`: those that succeeded in a bundle."""
 
     def __init__(self, folder: Path, **odd: Any) -> None:
         self.jobs = [solo(task, **(odd if task == ODD.task else {})) for task in "01234"]
@@ -107,8 +107,8 @@ class Trial:
         self.runner.submit(solo("first", **first))
         await until(lambda: bool(self.ends.pop("first", None)), "the first job has ended")
         self.store = STORES["bundles"] = Store()
-        bundle = Bundle(self.jobs[0], {job.key: job.spec for job in self.jobs})
-        self.runner.submit_many(bundle if bundled else self.jobs)
+        for some in (self.jobs[:4], self.jobs[4:]):
+            self.runner.submit_many(Bundle(some[0], {job.key: job.spec for job in some}) if bundled else some)
 
     async def result(self) -> Any:
         await until(lambda: len(self.ends) == 5, "all jobs have ended")
@@ -147,15 +147,15 @@ async def compared(folder: Path, **odd: Any) -> str:
     ("odd", "together"),
     [
         ({}, "01234"),
-        ({"total": 0}, "01342"),
+        ({"total": 0}, "01324"),
         ({"total": "many"}, "0134"),
         ({"spec": {"transform": [{"plugin": "picky", "drop": 2}]}}, "0134"),
-        ({"size": 1}, "01"),
-        ({"pause": 0.001}, "01"),
-        ({"bad": [2]}, "01"),
-        ({"total": 9}, "01"),
-        ({"size": 2, "fail_at": 2}, "01"),
-        ({"fail_at": 0, "error": "exit"}, "01"),
+        ({"size": 1}, "014"),
+        ({"pause": 0.001}, "014"),
+        ({"bad": [2]}, "014"),
+        ({"total": 9}, "014"),
+        ({"size": 2, "fail_at": 2}, "014"),
+        ({"fail_at": 0, "error": "exit"}, "014"),
     ],
     ids=str,
 )
@@ -176,7 +176,7 @@ async def test_an_odd_sink_ends_as_it_does_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trouble: Any
 ) -> None:
     monkeypatch.setattr(TaskSink, "trouble", trouble)
-    assert await compared(tmp_path) == "01"
+    assert await compared(tmp_path) == "014"
 
 
 async def test_a_member_is_stopped_between_two_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -54,6 +54,14 @@ def test_a_member_may_succeed_in_its_bundle_after_a_wish(desk: Desk, wish: str) 
     assert (len(desk.started), desk.core.executor.busy) == (5, 0)
 
 
+@pytest.mark.parametrize("wish", ["priority", "cancel"])
+def test_a_wish_right_after_the_success_of_a_member_changes_nothing(desk: Desk, wish: str) -> None:
+    bundle, keys = leased(desk)
+    succeed(desk, bundle, keys[:1])
+    desk.wish(keys[0].task, wish, priority=9)
+    assert (len(desk.started), desk.state(keys[0].task)) == (5, "succeeded")
+
+
 def test_a_slow_bundle_is_not_taken_for_lost(desk: Desk) -> None:
     bundle, keys = leased(desk)
     desk.step(20.0, pace=1.0)
@@ -69,6 +77,19 @@ def test_a_bundle_that_is_leased_again_runs_once(desk: Desk) -> None:
     assert (len(desk.started), desk.core.executor.running) == (5, 5)
 
 
+def test_a_little_room_starts_no_small_bundle(desk: Desk) -> None:
+    desk.core.executor._mean = 0.0
+    desk.submit(*[spec()] * 3000)
+    desk.step(1.0)
+    keys = list(desk.bundles[0].specs)
+    for some, bundles in ((keys[:100], 4), (keys[100:], 5)):
+        desk.core.reported(
+            [BundleReport(desk.bundles[0], [(Counts(), some)], 0.0, False)], desk.now, desk.wall
+        )
+        desk.flush()
+        assert [len(bundle.specs) for bundle in desk.bundles] == [500] * bundles
+
+
 def test_a_drain_stops_all_members(desk: Desk) -> None:
     _, keys = leased(desk)
     desk.core.executor.drain()
@@ -81,17 +102,21 @@ def test_tasks_with_limits_are_not_bundled(desk: Desk) -> None:
     assert (desk.bundles, [job.rate for job in desk.started]) == ([], [3.0] * 5)
 
 
-def test_other_nodes_help_as_soon_as_a_bundle_turns_out_slow() -> None:
-    desks = [Desk(name, concurrency=1) for name in "ab"]
+@pytest.mark.parametrize("dissolved", [True, False])
+def test_other_nodes_help_only_when_bundles_turn_out_slow(dissolved: bool) -> None:
+    desks = [Desk(name, concurrency=4) for name in "ab"]
     for desk in desks:
         desk.join(member("a"), member("b"))
     run_all(desks, 3.0)
-    for desk in desks:
-        desk.core.executor._mean = 0.0004
     desks[0].submit(*[spec()] * 300)
     settle(*desks)
-    other, steward = sorted(desks, key=lambda desk: len(desk.started))
-    assert (len(steward.started), len(other.started)) == (250, 0)
-    succeed(steward, steward.bundles[0], [])
+    other, steward = sorted(desks, key=lambda desk: len(desk.bundles))
+    succeed(steward, steward.bundles[0], list(steward.bundles[0].specs))
+    for job in other.waiting("solo"):
+        other.end(job)
     settle(*desks)
-    assert other.started
+    assert not other.jobs
+    if dissolved:
+        succeed(steward, steward.bundles[1], [])
+    run_all(desks, 0.1 if dissolved else 1.1)
+    assert other.jobs

@@ -1,10 +1,13 @@
-"""What a shard costs must not depend on how many the run has: a folder may hold a hundred thousand files."""
+"""No step of a steward may grow with the number of shards or of pending tasks."""
 
 import sys
 from types import FrameType
 from typing import Any
 
-from tests.node.core.desk import Desk, spec
+import pytest
+
+from node.core.scheduling import steward
+from tests.node.core.desk import Desk, member, spec
 
 
 def lines_a_shard(count: int) -> float:
@@ -34,3 +37,21 @@ def lines_a_shard(count: int) -> float:
 
 def test_a_shard_of_many_costs_what_a_shard_of_few_does() -> None:
     assert lines_a_shard(1000) < 1.2 * lines_a_shard(100)
+
+
+def test_a_restarted_node_takes_up_its_tasks_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(steward, "ADOPT_AT_ONCE", 1)
+    before, desk = Desk(), Desk(boot=2)
+    before.join()
+    tasks = {task for _ in range(12) for task in before.submit(spec(), spec(), spec("many"))}
+    for data in before.log.values():
+        desk.core.load(data)
+    desk.join(member("a", boot=2))
+    assert len(desk.started) == 3
+    cancelled = min(tasks - {job.key.task for job in desk.started})
+    desk.wish(cancelled, "cancel")
+    for _ in range(12):
+        for job in desk.waiting("plan"):
+            desk.end(job, "failed", retryable=False)
+        desk.step()
+    assert sorted(job.key.task for job in desk.started) == sorted(tasks - {cancelled})
