@@ -3,6 +3,7 @@
 PYTHON ?= python3
 VENV := .venv
 SERVERS := .venv-servers
+PEERS := .venv-peers
 BIN := $(VENV)/bin
 SEEDS ?= 300
 SEED ?= 1
@@ -17,7 +18,7 @@ FUZZ_UPDATES ?= 1000000
 # Hundreds of processes start here: the code is compiled once, also where the environment says otherwise.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help demo test servers check docs sim sim-mutants chaos chaos-figures fuzz bench fmt lock audit
+.PHONY: help demo test servers check docs sim sim-mutants chaos chaos-figures fuzz bench bench-peers fmt lock audit
 
 help:
 	@echo "make demo   start three nodes here, collect real input through them, kill one, compare the result"
@@ -30,7 +31,8 @@ help:
 	@echo "make chaos  CHAOS_SECONDS=60: real nodes under load, killed, stopped, cut off, far apart, with full disks (needs root)"
 	@echo "make chaos-figures  how soon others go on after 50 kills"
 	@echo "make fuzz   FUZZ_SECONDS=60 FUZZ_UPDATES=1000000: hostile updates, then each decoder guided by coverage"
-	@echo "make bench  tasks/s and records/s of this machine"
+	@echo "make bench  AGAINST=main ONLY=counts: what a task costs, and the rates of this machine"
+	@echo "make bench-peers  the same tasks through NATS JetStream, dramatiq and taskiq; writes docs/performance.md"
 	@echo "make fmt    format the code"
 	@echo "make lock   pin the newest versions of all packages, with their hashes"
 	@echo "make audit  known weaknesses of the pinned packages, and a bill of materials in dist/"
@@ -88,7 +90,15 @@ fuzz: $(VENV)/ready
 		$(BIN)/python -m tests.fuzz.guided $$target --seconds $(FUZZ_SECONDS) || exit 1; done
 
 bench: $(VENV)/ready
-	$(BIN)/python -m tests.bench.rates
+	PYTHONHASHSEED=0 $(BIN)/python -m tests.bench $(if $(AGAINST),--against $(AGAINST)) $(if $(ONLY),--only $(ONLY))
+
+$(PEERS)/ready: tests/bench/queues/requirements.txt
+	$(PYTHON) -m venv $(PEERS)
+	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
+	@touch $@
+
+bench-peers: $(VENV)/ready $(PEERS)/ready
+	$(BIN)/python -m tests.bench.peers $(PEERS)/bin/python
 
 fmt: $(VENV)/ready
 	$(BIN)/ruff format .

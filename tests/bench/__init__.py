@@ -1,0 +1,9 @@
+"""How fast nodes are. docs/performance.md explains the figures.
+
+__main__   `make bench`: prints counts, ratios and rates, and holds the first two against limits.toml
+counts     calls, syncs, bytes and messages, which are the same on every machine
+ratios     processor time, against a plain loop or another revision
+rates      tasks and records a second of real nodes, a restart, an idle node
+peers      `make bench-peers`: the same tasks through other task queues; writes table and plot of the page
+queues     the programs for these queues
+"""

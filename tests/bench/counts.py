@@ -7,6 +7,7 @@ same counts as a quiet one. A call is what cProfile sees on the event loop, of P
 import asyncio
 import cProfile
 import http.client
+import os
 import tempfile
 import time
 from collections import Counter
@@ -18,10 +19,12 @@ from typing import Any
 from node.app import App
 from node.cli.bench_tasks import line
 from node.runtime.driver import CoreDriver
+from plugins.api import Range
 from state.storage.log import Log
 from tests.node.core.desk import Desk, spec
 from tests.node.running import local_config, ready, token_of
 from tests.sim.patching import Change, around, changed
+from tests.speed.worker import Worker
 
 WARM = 10
 """Requests that are not counted: they import plugins and fill caches."""
@@ -86,8 +89,8 @@ def _calls(profile: cProfile.Profile) -> int:
     return sum(entry.callcount for entry in profile.getstats())
 
 
-async def of_tasks(*, nodes: int, batch: int, requests: int, show: bool = False) -> dict[str, float]:
-    """The sums of all nodes. `batch`: tasks in a request. `show`: print the profile."""
+async def of_tasks(*, nodes: int, batch: int, requests: int) -> dict[str, float]:
+    """The sums of all nodes. `batch`: tasks in a request."""
     seen, tasks = Counter[str](), batch * requests
     tallies = (
         _tallied(seen, Log, "sync", lambda _: {"syncs": 1}),
@@ -99,8 +102,6 @@ async def of_tasks(*, nodes: int, batch: int, requests: int, show: bool = False)
             await asyncio.to_thread(_submit, apps, range(WARM), batch)
             with changed(*tallies), cProfile.Profile() as profile:
                 await asyncio.to_thread(_submit, apps, range(WARM, WARM + requests), batch)
-    if show:
-        profile.print_stats("ncalls")
     return {
         "calls a task": _calls(profile) / tasks,
         "log bytes a task": seen["bytes"] / tasks,
@@ -120,3 +121,33 @@ def of_shards(count: int) -> float:
         for _ in range(count):
             desk.end(next(iter(desk.jobs.values())), written=1)
     return _calls(profile) / count
+
+
+def of_files(count: int) -> float:
+    """Calls of the plugins for each file of a run over so many small files."""
+    return _of_run({f"{number}.csv": f"n\n{number}\n" for number in range(count)}, count)
+
+
+def of_slices(count: int) -> float:
+    """The same for each slice of a range, with a row of a kilobyte in each."""
+    text = "".join(f"{number},{'x' * 1000}\n" for number in range(count))
+    wanted = Range(field="n", from_=0, to=count, step=1)
+    return _of_run({"all.csv": f"n,text\n{text}"}, count, mode="range", range=wanted, ranges=((0, count),))
+
+
+def _of_run(files: dict[str, str], records: int, **job: Any) -> float:
+    async def here(work: Callable[..., Any], *arguments: Any) -> Any:
+        return work(*arguments)  # the profile sees only this thread
+
+    with tempfile.TemporaryDirectory(prefix="bench-") as folder:
+        for name, text in files.items():
+            Path(folder, name).write_text(text)
+        run = Worker(Path(folder)).run(
+            {"plugin": "csv", "path": "*.csv"}, {"plugin": "jsonl", "path": "out"}, **job
+        )
+        with (
+            changed((asyncio, "to_thread", here), (os, "fsync", lambda _: None)),
+            cProfile.Profile() as profile,
+        ):
+            assert asyncio.run(run) == records
+    return _calls(profile) / records

@@ -1,20 +1,5 @@
-"""`python -m tests.bench`: the rates, the latency of control and the idle cost of real nodes on this machine.
+"""Rates of real nodes in temporary folders. Nodes and clients share the cores of this machine."""
 
-It starts nodes of its own in temporary folders (one, then three), runs `collect bench` against them, and
-then idle nodes of the `lan` profile. All of it takes about two minutes and shares the machine's cores: the
-clients, too, run here.
-
-Three runs with 100,000 tasks, 2 cores, Python 3.11.7:
-
-- tasks, 1 node, durability 1: 18,059, 18,059 and 17,808/s submitted, 16,394, 15,066 and 16,193/s completed (mark
-  10,000); control p99 48, 48 and 52 ms (mark 100)
-- tasks, 3 nodes, durability 2: 25,256, 26,116 and 25,412/s submitted, 22,292, 22,958 and 22,351/s completed; control
-  p99 65, 68 and 63 ms
-- records, CSV to JSONL, 1 node: 324,359, 351,741 and 340,368/s; control p99 53 to 58 ms
-- idle, profile lan: 1 node 72 MB and 0.8 to 0.9 % of a core; 3 nodes 73 MB and 1.0 to 1.1 % each
-"""
-
-import argparse
 import asyncio
 import os
 import platform
@@ -23,31 +8,39 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
+import aiohttp
 import psutil
 
 from examples.nodes import COMMAND, FACTS, join_token
+from node.cli.bench_tasks import ended, line
 from node.client.client import Client
 
 COLLECT = Path(sys.executable).with_name("collect")
-PATIENCE = 30.0
+PATIENCE = 120.0
 """seconds for a node to start or a mesh to be complete"""
 SETTLE = 5.0
 """seconds after the start that do not count as idle: nodes meet and compare what they have"""
 LINE = re.compile(r"^(?P<name>\S.*?) {2,}(?P<value>.+)$", re.MULTILINE)
-MARKS = {"tasks": "10,000 tasks/s", "records": "100,000 records/s", "idle": "100 MB, 2 % of a core"}
+QUIET = 0.3
+"""Cores that other programs may use during a measurement."""
+CONNECTIONS = 4
 
 Row = tuple[str, str, str, str]
 """what was measured, the rate or the cost, the latency of control, the mark"""
 
 
 @contextmanager
-def nodes(count: int, profile: str) -> Iterator[tuple[list[str], list[psutil.Process]]]:
-    """URLs and processes of a mesh of `count` nodes; the default root is the folder `work` of each."""
+def nodes(count: int, profile: str, *, code: str = "") -> Iterator[tuple[list[str], list[psutil.Process]]]:
+    """URLs and processes of a mesh of `count` nodes; the default root is the folder `work` of each.
+
+    `code`: a folder in which the nodes look for their modules first.
+    """
     with tempfile.TemporaryDirectory(prefix="bench-") as made:
         folder = Path(made)
         (folder / "work").mkdir()
@@ -56,7 +49,7 @@ def nodes(count: int, profile: str) -> Iterator[tuple[list[str], list[psutil.Pro
             urls: list[str] = []
             for number in range(count):
                 more = ["--join", asyncio.run(join_token(urls[0], 1))] if urls else []
-                process, url = _start(folder, f"n{number}", profile, more)
+                process, url = _start(folder, f"n{number}", profile, more, code)
                 processes.append(process)
                 urls.append(url)
             asyncio.run(_complete(urls[0], count))
@@ -65,13 +58,19 @@ def nodes(count: int, profile: str) -> Iterator[tuple[list[str], list[psutil.Pro
             _end(processes)
 
 
-def _start(folder: Path, name: str, profile: str, more: Sequence[str]) -> tuple[psutil.Popen, str]:
+def _start(
+    folder: Path, name: str, profile: str, more: Sequence[str], code: str = ""
+) -> tuple[psutil.Popen, str]:
     log = folder / f"{name}.log"
     flags = ["--name", name, "--data-dir", str(folder / name), "--profile", profile, "--no-mdns"]
     ports = ["--http", "127.0.0.1:0", "--mesh", "127.0.0.1:0"]
     with log.open("wb") as out:
         process = psutil.Popen(
-            [str(COMMAND), *flags, *ports, *more], cwd=folder / "work", stdout=out, stderr=out
+            [str(COMMAND), *flags, *ports, *more],
+            cwd=folder / "work",
+            stdout=out,
+            stderr=out,
+            env={**os.environ, "PYTHONPATH": code},
         )
     end = time.monotonic() + PATIENCE
     while not (found := FACTS.search(log.read_text(errors="replace"))):
@@ -84,7 +83,8 @@ def _start(folder: Path, name: str, profile: str, more: Sequence[str]) -> tuple[
 
 def _end(processes: Sequence[psutil.Popen]) -> None:
     for process in processes:
-        process.terminate()
+        with suppress(psutil.NoSuchProcess):
+            process.terminate()
     for process in processes:
         try:
             process.wait(10)
@@ -109,49 +109,127 @@ def _collect(urls: Sequence[str], *arguments: str, work: Path) -> dict[str, str]
     return {found["name"].strip(): found["value"] for found in LINE.finditer(done.stdout)}
 
 
-def measure_tasks(count: int, tasks: int) -> list[Row]:
-    durability = min(2, count)
+async def _submit(urls: Sequence[str], tasks: int, batch: int) -> float:
+    """Returns when the first request was sent."""
+    bodies = iter([b"\n".join(map(line, range(start, start + batch))) for start in range(0, tasks, batch)])
+
+    async def send(number: int) -> None:
+        async with Client([urls[number % len(urls)]]) as client:
+            for body in bodies:
+                answer = await client.submit_batch(body, durability=min(2, len(urls)))
+                assert answer.accepted == batch
+
+    began = time.monotonic()
+    await asyncio.gather(*map(send, range(CONNECTIONS * len(urls))))
+    return began
+
+
+async def _until_ended(client: Client, tasks: int) -> None:
+    async with asyncio.timeout(5 * PATIENCE):
+        while ended(cluster := await client.cluster()) < tasks:
+            await asyncio.sleep(0.1)
+    assert cluster.tasks["succeeded"] == tasks
+
+
+async def run_tasks(urls: Sequence[str], tasks: int, batch: int = 500) -> float:
+    """Tasks a second, from the first request until the mesh says that all have succeeded."""
+    async with Client(urls) as client:
+        before = ended(await client.cluster())
+        began = await _submit(urls, tasks, batch)
+        await _until_ended(client, before + tasks)
+    return tasks / (time.monotonic() - began)
+
+
+class Restart(NamedTuple):
+    """`memory`: bytes for each pending task. `start`: seconds until the node answers. `late`: the seconds of its
+    slowest answer from then on. `rate`: tasks a second from then on.
+    """
+
+    memory: float
+    start: float
+    late: float
+    rate: float
+
+
+def restart(tasks: int) -> Restart:
+    """Kill a node with so many pending tasks, start it again, and let it run them all."""
+    with nodes(1, "local") as (urls, (first,)):
+        folder, empty = Path(first.cwd()).parent, first.memory_info().rss
+        asyncio.run(_pile_up(urls[0], tasks))
+        memory = (first.memory_info().rss - empty) / tasks
+        first.kill()
+        first.wait()
+        killed = time.monotonic()
+        second, url = _start(folder, "n0", "local", ())
+        try:
+            started = time.monotonic()
+            late = asyncio.run(_latest(url, tasks))
+            return Restart(memory, started - killed, late, tasks / (time.monotonic() - started))
+        finally:
+            _end([second])
+
+
+async def _pile_up(url: str, tasks: int) -> None:
+    async with Client([url]) as client:
+        await client.control_node("n0", "pause")
+    await _submit([url], tasks, 500)
+
+
+async def _latest(url: str, tasks: int) -> float:
+    """The longest wait for the simplest answer, until all tasks have ended."""
+    longest = 0.0
+    async with Client([url]) as client, aiohttp.ClientSession() as session:
+        ending = asyncio.create_task(_until_ended(client, tasks))
+        while not ending.done():
+            asked = time.monotonic()
+            async with session.get(f"{url}/healthz") as answer:
+                await answer.read()
+            longest = max(longest, time.monotonic() - asked)
+            await asyncio.sleep(0.02)
+        await ending
+    return longest
+
+
+def _of_tasks(count: int) -> str:
     with nodes(count, "local") as (urls, _):
-        options = ("--tasks", str(tasks), "--durability", str(durability))
-        seen = _collect(urls, "tasks", *options, work=Path.cwd())
-    what = f"tasks, {_nodes(count)}, durability {durability}"
-    return [
-        (f"{what}: submitted", seen["submit"], "", MARKS["tasks"]),
-        (f"{what}: completed", seen["complete"], seen["control"], MARKS["tasks"]),
-    ]
+        seen = _collect(
+            urls, "tasks", "--tasks", "200000", "--durability", str(min(2, count)), work=Path.cwd()
+        )
+    return f"{seen['complete']}; control {seen['control']}"
 
 
-def measure_records(rows: int) -> list[Row]:
+def _of_records() -> str:
     with nodes(1, "local") as (urls, processes):
-        seen = _collect(urls, "records", "--rows", str(rows), work=Path(processes[0].cwd()))
-    return [("records, CSV to JSONL, 1 node", seen["rate"], seen["control"], MARKS["records"])]
+        seen = _collect(urls, "records", work=Path(processes[0].cwd()))
+    return f"{seen['rate']}; control {seen['control']}"
 
 
-def measure_idle(count: int, seconds: float) -> list[Row]:
-    """The dearest of the nodes, with its worker processes if it has any."""
-    with nodes(count, "lan") as (_, processes):
+def _of_restart() -> str:
+    found = restart(1_000_000)
+    return (
+        f"{found.memory:.0f} bytes a task; back after {found.start:.1f} s; {found.rate:,.0f} tasks/s; "
+        f"slowest answer {found.late * 1000:.0f} ms"
+    )
+
+
+def _of_idling(seconds: float = 10.0) -> str:
+    """The dearest of three nodes, with its worker processes if it has any."""
+    with nodes(3, "lan") as (_, processes):
         time.sleep(SETTLE)
-        before = [_cpu(process) for process in processes]
-        start = time.monotonic()
+        before = [cpu(process) for process in processes]
         time.sleep(seconds)
-        took = time.monotonic() - start
-        shares = [(_cpu(p) - was) / took for p, was in zip(processes, before, strict=True)]
+        share = max((cpu(p) - was) / seconds for p, was in zip(processes, before, strict=True))
         resident = max(sum(one.memory_info().rss for one in _family(p)) for p in processes)
-    cost = f"{resident / 1e6:.0f} MB, {max(shares) * 100:.1f} % of a core"
-    return [(f"idle, {_nodes(count)}, profile lan", cost, "", MARKS["idle"])]
+    return f"{resident / 1e6:.0f} MB, {share * 100:.1f} % of a core"
 
 
 def _family(process: psutil.Process) -> list[psutil.Process]:
     return [process, *process.children(recursive=True)]
 
 
-def _cpu(process: psutil.Process) -> float:
+def cpu(process: psutil.Process) -> float:
     """Seconds of processor time so far."""
     return sum(one.cpu_times().user + one.cpu_times().system for one in _family(process))
-
-
-def _nodes(count: int) -> str:
-    return f"{count} node{'s' if count > 1 else ''}"
 
 
 def table(rows: Sequence[Row]) -> str:
@@ -163,28 +241,24 @@ def table(rows: Sequence[Row]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in (padded[0], rule, *padded[1:]))
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
-    parser.add_argument("--tasks", type=int, default=100_000)
-    parser.add_argument("--rows", type=int, default=1_000_000)
-    parser.add_argument("--idle", type=float, default=20.0, metavar="SECONDS")
-    args = parser.parse_args()
-    load = os.getloadavg()[0]
-    print(f"{os.cpu_count()} cores, Python {platform.python_version()}, load before {load:.1f}", flush=True)
-    rows: list[Row] = []
-    for measure in (
-        partial(measure_tasks, 1, args.tasks),
-        partial(measure_tasks, 3, args.tasks),
-        partial(measure_records, args.rows),
-        partial(measure_idle, 1, args.idle),
-        partial(measure_idle, 3, args.idle),
-    ):
-        found = measure()
-        rows += found
-        for name, here, control, _ in found:
-            print(f"{name}: {here} {control}".rstrip(), file=sys.stderr, flush=True)
-    print(table(rows))
+def machine() -> str:
+    return f"{os.cpu_count()} cores, Python {platform.python_version()}"
 
 
-if __name__ == "__main__":
-    main()
+def is_quiet() -> bool:
+    """Whether other programs leave the machine alone. Call it between measurements; it takes a second."""
+    return sum(psutil.cpu_percent(1.0, percpu=True)) / 100 <= QUIET
+
+
+def show() -> None:
+    measures: dict[str, Callable[[], str]] = {
+        "tasks, 1 node": partial(_of_tasks, 1),
+        "tasks, 3 nodes": partial(_of_tasks, 3),
+        "CSV to JSONL": _of_records,
+        "kill with 1,000,000 pending": _of_restart,
+        "idle node": _of_idling,
+    }
+    quiet = is_quiet()
+    for name, measure in measures.items():
+        found, before, quiet = measure(), quiet, is_quiet()
+        print(f"  {name:<30}{found}{'' if before and quiet else '; not quiet, not comparable'}", flush=True)

@@ -24,9 +24,9 @@ from tests.speed.worker import Ready, Worker
 PAGE = Path(__file__).parents[2] / "docs" / "performance.md"
 ROUNDS = 3
 HEAD = "| {} | node | plain loop | ratio | memory |\n|---|---|---|---|---|\n"
-TEXT = """# Performance
-
-`python -m tests.speed` has measured this and written this page, on {cores} cores with Python {python}.
+TITLE = "## Sources and sinks\n"
+TEXT = """
+`python -m tests.speed` has measured this and written the rest of the page, on {cores} cores with Python {python}.
 
 **Speed** is in records per second of processor time. A record has 16 fields and about 250 bytes. `node` is one shard,
 from the source to the sink. `plain loop` is a loop of a few lines that does the same with the same driver, but cannot
@@ -36,10 +36,10 @@ which a server works is not included.
 **Memory** is what one shard adds to a worker process at most. Sources wait for a slow sink here, sinks get records as
 fast as they take them.
 
-## Sources
+### Sources
 
 {sources}
-## Sinks
+### Sinks
 
 {sinks}"""
 
@@ -126,7 +126,9 @@ def write(systems: list[str]) -> None:
             print(line, flush=True)
     tables = {f"{role}s": HEAD.format(role) + "\n".join([*some, ""]) for role, some in rows.items()}
     PAGE.write_text(
-        TEXT.format(cores=os.cpu_count(), python=platform.python_version(), rounds=ROUNDS, **tables)
+        PAGE.read_text().partition(TITLE)[0]
+        + TITLE
+        + TEXT.format(cores=os.cpu_count(), python=platform.python_version(), rounds=ROUNDS, **tables)
     )
 
 

@@ -106,11 +106,11 @@ class Worker:
         await collector.check()
         await collector.shutdown()
 
-    async def run(self, source: dict[str, Any], sink: dict[str, Any]) -> int:
-        """Run a task once. Returns how many records it has written."""
+    async def run(self, source: dict[str, Any], sink: dict[str, Any], **job: Any) -> int:
+        """Run a task once. `job`: more fields of its jobs. Returns how many records it has written."""
         run = Run(source, sink)
-        plans = (await self._report(run, "plan")).plans
-        done = [await self._report(run, "shard", plan.key, plan=plan) for plan in plans]
+        plans = (await self._report(run, "plan", **job)).plans
+        done = [await self._report(run, "shard", plan.key, plan=plan, **job) for plan in plans]
         written = sum(report.counts.written for report in done)
         await self._report(run, "publish", shards=tuple(plan.key for plan in plans), records=written)
         return written

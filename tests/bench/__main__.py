@@ -1,0 +1,83 @@
+"""Measures this working tree in about three minutes. Fails if a count or a ratio is above its limit in limits.toml."""
+
+import argparse
+import asyncio
+import sys
+import tomllib
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import structlog
+
+from node.tuning import tune_interpreter
+from tests.bench import counts, rates, ratios
+
+LIMITS: dict[str, float] = tomllib.loads(Path(__file__).with_name("limits.toml").read_text())
+SLACK = 1.03
+GROUPS = ("counts", "ratios", "rates")
+LOADS = {"1 node": (1, 500, 10), "3 nodes": (3, 500, 10), "1 task a POST": (1, 1, 200)}
+"""Nodes, tasks in a request, requests."""
+
+Figure = tuple[str, float, str]
+"""Name, value, remark."""
+
+
+def counted() -> Iterator[Figure]:
+    for load, (nodes, batch, requests) in LOADS.items():
+        found = asyncio.run(counts.of_tasks(nodes=nodes, batch=batch, requests=requests))
+        yield from ((f"{load}: {name}", value, "") for name, value in found.items() if value)
+    for what, measure, few, many in (
+        ("shard", counts.of_shards, 1000, 20_000),
+        ("file", counts.of_files, 1000, 20_000),
+        ("slice", counts.of_slices, 250, 1000),
+    ):
+        small, large = measure(few), measure(many)
+        yield f"calls a {what}, {many:,} over {few:,}", large / small, f"{large:,.0f} and {small:,.0f}"
+
+
+def compared(against: str) -> Iterator[Figure]:
+    with ratios.node_of() as ours:
+        yield _figure("a task over the calibration loop", ratios.in_turn(ours, ratios.calibration))
+        if against:
+            with ratios.node_of(against) as other:
+                yield _figure("a task over the other revision", ratios.in_turn(ours, other))
+    yield _figure("CSV to JSONL over the plain loop", ratios.of_records())
+
+
+def _figure(name: str, found: ratios.Ratio) -> Figure:
+    return name, found.ratio, f"{found.ours * 1e6:.1f} and {found.other * 1e6:.1f} µs"
+
+
+def within_limits(figures: Iterable[Figure]) -> bool:
+    """Prints each figure."""
+    good = True
+    for name, value, remark in figures:
+        high = value > LIMITS[name] * SLACK
+        good &= not high
+        print(
+            f"  {name:<40}{value:>10,.2f}  {'ABOVE' if high else 'limit'} {LIMITS[name]:<8,g}{remark}",
+            flush=True,
+        )
+    return good
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
+    parser.add_argument("--only", choices=GROUPS)
+    parser.add_argument("--against", default="", metavar="REVISION")
+    flags = parser.parse_args()
+    tune_interpreter()
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    print(rates.machine())
+    good = True
+    for group in [flags.only] if flags.only else GROUPS:
+        print(group.upper(), flush=True)
+        if group == "rates":
+            rates.show()
+        else:
+            good &= within_limits(counted() if group == "counts" else compared(flags.against))
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,122 @@
+"""Compares nodes with other task queues in about three minutes, and writes table and plot of docs/performance.md."""
+
+import argparse
+import asyncio
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+
+from tests.bench import rates
+from tests.ports import free_ports
+from tests.servers import program, run_redis, running
+
+PAGE = Path(__file__).parents[2] / "docs" / "performance.md"
+TABLE = re.compile(r"(?<=<!-- make bench-peers -->\n).*?(?=<!-- end -->)", re.DOTALL)
+Server = Callable[[Path], AbstractContextManager[str]]
+
+
+@contextmanager
+def _nats(folder: Path) -> Iterator[str]:
+    port = free_ports(1)
+    command = [
+        program("nats-server", "/usr/sbin"),
+        "-js",
+        "-sd",
+        str(folder),
+        "-a",
+        "127.0.0.1",
+        "-p",
+        str(port),
+    ]
+    with running(command, folder, lambda: socket.create_connection(("127.0.0.1", port)).close()):
+        yield f"nats://127.0.0.1:{port}"
+
+
+def _redis(folder: Path) -> AbstractContextManager[str]:
+    return run_redis(folder, "--appendonly", "yes")
+
+
+PEERS: dict[str, tuple[str, Server, str]] = {
+    "NATS JetStream and a worker": ("with_nats", _nats, "written, not synced"),
+    "dramatiq and Redis": ("with_dramatiq", _redis, "written, synced each second"),
+    "taskiq and Redis": ("with_taskiq", _redis, "written, synced each second"),
+}
+
+
+def of_peer(python: str, module: str, server: Server) -> float:
+    with tempfile.TemporaryDirectory(prefix="bench-") as folder, server(Path(folder)) as url:
+        command, environment = (
+            [python, "-m", f"tests.bench.queues.{module}"],
+            {**os.environ, "QUEUE_URL": url},
+        )
+        return float(subprocess.check_output(command, env=environment))
+
+
+def of_nodes(count: int, batch: int = 500) -> float:
+    with rates.nodes(count, "local") as (urls, _):
+        asyncio.run(rates.run_tasks(urls, 10 * batch, batch))
+        return asyncio.run(rates.run_tasks(urls, min(200_000, 2000 * batch), batch))
+
+
+def plot(panels: dict[str, dict[int, float]]) -> str:
+    """An SVG with bars of tasks a second, and a panel for each title."""
+    most = max(rate for bars in panels.values() for rate in bars.values())
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {260 * len(panels)} 230" text-anchor="middle"',
+        'font-family="sans-serif" font-size="11"><rect width="100%" height="100%" fill="white"/>',
+    ]
+    for panel, (title, bars) in enumerate(panels.items()):
+        parts.append(f'<text x="{260 * panel + 130}" y="220" font-size="13">{title}</text>')
+        for number, (label, rate) in enumerate(bars.items()):
+            x, height = round(260 * panel + 20 + 220 * (number + 0.5) / len(bars)), round(160 * rate / most)
+            parts.append(f'<rect x="{x - 18}" y="{180 - height}" width="36" height="{height}" fill="#06c"/>')
+            parts.append(
+                f'<text x="{x}" y="{175 - height}">{rate:,.0f}/s</text><text x="{x}" y="196">{label:,}</text>'
+            )
+    return "\n".join([*parts, "</svg>\n"])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.peers", description=__doc__)
+    parser.add_argument("python", help="of an environment with tests/bench/queues/requirements.txt")
+    python = parser.parse_args().python
+    for server in ("nats-server", "redis-server"):
+        if not (shutil.which(server) or shutil.which(server, path="/usr/sbin")):
+            sys.exit(f"{server} is missing; on Debian run: apt-get install {server}")
+    quiet = rates.is_quiet()
+    rows = [(name, kept, of_peer(python, module, server)) for name, (module, server, kept) in PEERS.items()]
+    best = max(rate for _, _, rate in rows)
+    quiet &= rates.is_quiet()
+    by_nodes = {count: of_nodes(count) for count in (1, 2, 3)}
+    by_batch = {batch: of_nodes(1, batch) for batch in (1, 10, 100)} | {500: by_nodes[1]}
+    by_pending = {tasks: rates.restart(tasks).rate for tasks in (100_000, 300_000, 600_000)}
+    rows += [
+        ("1 node, 500 tasks a request", "synced", by_nodes[1]),
+        ("3 nodes with 3 copies, 500 tasks a request", "synced by 2 nodes", by_nodes[3]),
+        ("1 node, 1 task a request", "synced", by_batch[1]),
+    ]
+    noise = (
+        "" if quiet and rates.is_quiet() else " Other programs were busy, so the rates are not comparable."
+    )
+    text = f"Measured on {rates.machine()}.{noise}\n\n"
+    text += "| system | an accepted task is | tasks/s | against the best other queue |\n|---|---|---:|---:|\n"
+    text += "".join(f"| {name} | {kept} | {rate:,.0f} | {rate / best:.2f} |\n" for name, kept, rate in rows)
+    print(text)
+    PAGE.write_text(TABLE.sub(text, PAGE.read_text()))
+    panels = {
+        "tasks in a request": by_batch,
+        "nodes on one machine": by_nodes,
+        "tasks pending at a restart": by_pending,
+    }
+    PAGE.with_suffix(".svg").write_text(plot(panels))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,103 @@
+"""Processor time against something else that runs in turn with it, so that a slow or busy machine cancels out."""
+
+import asyncio
+import csv
+import itertools
+import statistics
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from node.cli.bench_records import write_rows
+from node.cli.bench_tasks import line
+from tests.bench.rates import cpu, nodes, run_tasks
+from tests.speed.worker import Worker
+
+ROUNDS = 7
+TASKS = 10_000
+ROWS = 100_000
+
+Measure = Callable[[], float]
+"""Does the work once. Returns the seconds of processor time for one task or record."""
+
+
+class Ratio(NamedTuple):
+    """Medians of all rounds."""
+
+    ours: float
+    other: float
+    ratio: float
+
+
+def in_turn(ours: Measure, other: Measure) -> Ratio:
+    _, *rounds = [(ours(), other()) for _ in range(1 + ROUNDS)]  # the first one fills caches
+    return Ratio(*map(statistics.median, zip(*((one, two, one / two) for one, two in rounds), strict=True)))
+
+
+def _timed(work: Callable[[], object], count: int) -> float:
+    began = time.process_time()
+    work()
+    return (time.process_time() - began) / count
+
+
+def calibration() -> float:
+    """The least that any task queue in Python does: decode a task, run a coroutine for it, encode the result."""
+    lines = list(map(line, range(5 * TASKS)))
+
+    async def run(text: bytes) -> bytes:
+        return msgspec.json.encode({"state": "succeeded", **msgspec.json.decode(text)})
+
+    async def run_all() -> None:
+        for text in lines:
+            await run(text)
+
+    return _timed(lambda: asyncio.run(run_all()), len(lines))
+
+
+@contextmanager
+def node_of(revision: str = "") -> Iterator[Measure]:
+    """Small tasks on a real node, with all its threads and workers. Without a revision: of this working tree."""
+    with tempfile.TemporaryDirectory(prefix="bench-") as code:
+        if revision:
+            tree = subprocess.run(["git", "archive", revision], check=True, stdout=subprocess.PIPE)
+            subprocess.run(["tar", "-x", "-C", code], check=True, input=tree.stdout)
+        with nodes(1, "local", code=code) as (urls, (process,)):
+
+            def measure() -> float:
+                before = cpu(process)
+                asyncio.run(run_tasks(urls, TASKS))
+                return (cpu(process) - before) / TASKS
+
+            yield measure
+
+
+def of_records() -> Ratio:
+    """A whole run from CSV to JSON Lines, against csv and msgspec alone. Both must write the same bytes."""
+    with tempfile.TemporaryDirectory(prefix="bench-") as made, asyncio.Runner() as loop:
+        folder, numbers = Path(made), itertools.count()
+        write_rows(folder / "rows.csv", ROWS)
+        worker = Worker(folder)
+
+        def ours() -> None:
+            sink = {"plugin": "jsonl", "path": f"out-{next(numbers)}"}
+            loop.run(worker.run({"plugin": "csv", "path": "rows.csv"}, sink))
+
+        found = in_turn(lambda: _timed(ours, ROWS), lambda: _timed(lambda: _plain_loop(folder), ROWS))
+        written = b"".join(part.read_bytes() for part in sorted(folder.glob("out-0/*.jsonl")))
+        assert written == (folder / "plain.jsonl").read_bytes()
+    return found
+
+
+def _plain_loop(folder: Path) -> None:
+    encode = msgspec.json.Encoder().encode_lines
+    with (folder / "rows.csv").open(newline="") as source, (folder / "plain.jsonl").open("wb") as sink:
+        rows = csv.reader(source)
+        columns = next(rows)
+        while records := [dict(zip(columns, row)) for row in itertools.islice(rows, 500)]:  # noqa: B905 -- faster
+            sink.write(encode(records))
