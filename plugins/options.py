@@ -13,9 +13,10 @@ import difflib
 import functools
 import importlib.util
 import itertools
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
-from urllib.parse import SplitResult, urlsplit
+from urllib.parse import SplitResult, unquote, urlsplit
 
 import msgspec
 
@@ -111,6 +112,29 @@ def check_url(field: str, url: str, schemes: Iterable[str], example: str) -> Spl
     if ":" in user:
         raise InvalidOption(
             field, "contains a password", remedy='remove it, and set password = { secret = "NAME" }'
+        )
+    return parts
+
+
+_CREDENTIAL = re.compile(
+    r"key_?file|cert_?file|password|authmechanismproperties|authmechanism=.*(aws|oidc|gssapi)"
+)
+
+
+def check_driver_url(url: str, schemes: Iterable[str], example: str) -> SplitResult:
+    """As `check_url`, for a URL that a driver gets as it is.
+
+    Drivers have options with which they read any key file, or sign in as the machine. A socket file would pass by the
+    rules for the network.
+    """
+    parts = check_url("url", url, schemes, example)
+    if not parts.hostname or "/" in unquote(parts.netloc.rpartition("@")[2]):
+        raise InvalidOption("url", "must name a host", remedy=f"write it like {example}")
+    if found := _CREDENTIAL.search(unquote(parts.query).casefold()):
+        raise InvalidOption(
+            "password",
+            f"is the only way to sign in, but url has an option with {found[0].partition('=')[0]!r}",
+            remedy='remove it there, and set password = { secret = "NAME" }',
         )
     return parts
 

@@ -9,7 +9,7 @@ import msgspec
 
 from plugins.api import CollectError, Network, Permanent, Retryable
 from plugins.net import certificate_error
-from plugins.options import InvalidOption, Secret, about, check_url, nearest
+from plugins.options import InvalidOption, Secret, about, check_driver_url, nearest
 
 if TYPE_CHECKING:
     from pymongo import AsyncMongoClient
@@ -44,7 +44,7 @@ class MongoOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     collection: Annotated[str, about("The collection.", "orders", min_length=1)]
 
     def __post_init__(self) -> None:
-        parts = check_url("url", self.url, SCHEMES, "mongodb://user@host:27017/database")
+        parts = check_driver_url(self.url, SCHEMES, "mongodb://user@host:27017/database")
         if not parts.path.strip("/"):
             raise InvalidOption("url", "names no database", remedy="add /DATABASE to it")
 

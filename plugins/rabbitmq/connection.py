@@ -9,7 +9,7 @@ import msgspec
 
 from plugins.api import CollectError, Network, Permanent, Retryable
 from plugins.net import certificate_error
-from plugins.options import Secret, about, check_url, needs
+from plugins.options import Secret, about, check_driver_url, needs
 
 if TYPE_CHECKING:
     from aiormq.abc import AbstractChannel, AbstractConnection
@@ -29,7 +29,7 @@ class RabbitOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     password: Annotated[Secret | None, about("The password of the user in `url`.", {"secret": "MQ"})] = None
 
     def __post_init__(self) -> None:
-        check_url("url", self.url, SCHEMES, "amqp://user@host:5672/vhost")
+        check_driver_url(self.url, SCHEMES, "amqp://user@host:5672/vhost")
         needs("url", "aiormq", "amqp")
 
 

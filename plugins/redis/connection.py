@@ -8,7 +8,7 @@ import msgspec
 
 from plugins.api import CollectError, CollectRequest, Permanent, PluginContext, Retryable, ShardPlan, Stream
 from plugins.net import certificate_error
-from plugins.options import Secret, about, check_url
+from plugins.options import Secret, about, check_driver_url
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -32,7 +32,7 @@ class RedisOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     password: Annotated[Secret | None, about("The password.", {"secret": "CACHE"})] = None
 
     def __post_init__(self) -> None:
-        check_url("url", self.url, SCHEMES, "redis://user@host:6379/0")
+        check_driver_url(self.url, SCHEMES, "redis://user@host:6379/0")
 
 
 class Connection:
@@ -47,7 +47,7 @@ class Connection:
         if self._redis is None:
             from redis.asyncio import Redis
 
-            parts = check_url("url", self._options.url, SCHEMES, "")
+            parts = check_driver_url(self._options.url, SCHEMES, "")
             if self._network is not None:
                 await self._network.check_host(parts.hostname or "", parts.port or PORT)
             self._redis = Redis.from_url(

@@ -1,5 +1,6 @@
 """Which hosts a plugin connects to, and whether a secret may go there."""
 
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -8,7 +9,10 @@ import pytest
 from plugins.hosts import hosts_in, hosts_of, refusal
 from plugins.http.sink import WebhookSink
 from plugins.http.source import HttpCollector
-from plugins.options import decode
+from plugins.mongodb.connection import MongoOptions
+from plugins.options import InvalidOption, decode
+from plugins.rabbitmq.connection import RabbitOptions
+from plugins.redis.connection import RedisOptions
 
 AUTH = {"type": "oauth2", "token_url": "https://login.example.org/t", "client_secret": {"secret": "S"}}
 
@@ -87,3 +91,25 @@ def test_all_hosts_must_fit_and_there_must_be_one() -> None:
     assert "not to b" in str(refusal("API", ["a"], ["a", "b"]))
     assert "names no host" in str(refusal("API", ["a"], []))
     assert "to no host" in str(refusal("API", [], ["a"]))
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "mongodb://db/shop?tls=true;tlsCertificateKey%46ile=/etc/collect-node/node.key",
+        "mongodb://db/shop?authMechanism=MONGODB-OIDC&authMechanismProperties=ENVIRONMENT:k8s",
+        "mongodb://db/shop?authMechanism=MONGODB-AWS",
+        "mongodb://db,%2Ftmp%2Fmongodb-27017.sock/shop",
+        "rediss://cache/0?ssl_keyfile=/etc/collect-node/node.key",
+        "redis://:6379/0?host=169.254.169.254",
+        "amqps://mq/?certfile=/etc/collect-node/node.pem",
+    ],
+)
+def test_a_url_gives_no_driver_the_keys_or_sockets_of_the_machine(url: str) -> None:
+    kinds: dict[str, Any] = {
+        "mong": partial(MongoOptions, collection="c"),
+        "redi": RedisOptions,
+        "amqp": RabbitOptions,
+    }
+    with pytest.raises(InvalidOption, match=r"only way to sign in|must name a host"):
+        kinds[url[:4]](url=url)
