@@ -166,7 +166,10 @@ class Sieve:
         if key is None or self._kind is None:
             return f"no value in {self._field!r}"
         kinds = ordering.DOMAINS
-        return f"the value in {self._field!r} is of the kind {kinds[key[0]]}, not {kinds[self._kind]}"
+        remedy = "write the bounds as the column has its values, or convert it in a query"
+        return (
+            f"the value in {self._field!r} is of the kind {kinds[key[0]]}, not {kinds[self._kind]} ({remedy})"
+        )
 
 
 def _never(_value: Any) -> bool:
