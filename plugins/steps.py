@@ -20,7 +20,10 @@ class Step(msgspec.Struct):
 
 
 class Steps:
-    def __init__(self) -> None:
+    """`joined`: small batches become one step of at most so many records."""
+
+    def __init__(self, joined: int = 0) -> None:
+        self._joined = joined
         self._waiting: list[Step] = []
         self._count = self._size = 0
 
@@ -29,7 +32,8 @@ class Steps:
         return self._count >= MOST or self._size >= LARGE
 
     def add(self, end: Position, writes: list[Any], size: int) -> None:
-        self._waiting.append(Step(end, writes))
+        fits = self._waiting and 0 < len(self._waiting[-1].writes) + len(writes) <= self._joined
+        self._waiting.append(Step(end, self._waiting.pop().writes + writes if fits else writes))
         self._count += len(writes)
         self._size += size
 

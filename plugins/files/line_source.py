@@ -103,18 +103,20 @@ class LineReader(Reader):
             self._block, self._at = next(self._source, b""), 0
         block, at, sign = self._block, self._at, self.line_end
         end = block.rfind(sign, at, at + int(most * self._mean)) + 1 or block.find(sign, at) + 1 or len(block)
-        lines = block.count(sign, at, end) + (at < end and not block.endswith(sign, at, end))
+        text = block[at:end]
+        lines = len(text) - len(text.replace(sign, b""))  # `count` looks at each byte, which takes longer
+        lines += at < end and not text.endswith(sign)
         while lines > most:
             end, lines = block.rfind(sign, at, end - 1) + 1, lines - 1
         self._at = end
         self.position += end - at if self._plain else lines
-        return block[at:end], lines
+        return text[: end - at], lines
 
 
 def lines_of(block: bytes, end: bytes) -> list[bytes]:
     """The lines of a block, including their ends."""
     if end == b"\n":
-        return block.splitlines(keepends=True) if b"\r" not in block else io.BytesIO(block).readlines()
+        return io.BytesIO(block).readlines()
     lines = [line + end for line in block.split(end)]
     return lines[:-1] if lines[-1] == end else [*lines[:-1], lines[-1].removesuffix(end)]
 

@@ -14,7 +14,8 @@ from typing import IO
 from plugins.api import Permanent
 from plugins.files.places import CORRUPT, Unit, failure
 
-BLOCK = 1 << 20
+BLOCK = 1 << 18
+"""Bytes that are read at once. Blocks of 1 MiB are slower."""
 LONGEST = 1 << 26
 """Bytes. A longer line means that the file has another format, or is a decompression bomb."""
 
@@ -44,7 +45,7 @@ def blocks(
         limit = None if limit is None else limit - len(chunk)
         cut = chunk.rfind(end) + 1
         if cut:
-            yield b"".join([*rest, chunk[:cut]])
+            yield b"".join([*rest, memoryview(chunk)[:cut]])
             rest, held = [], 0
         rest.append(chunk[cut:])
         held += len(chunk) - cut

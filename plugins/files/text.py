@@ -1,12 +1,13 @@
 """Collects text files line by line, such as logs. A pattern may cut each line into fields."""
 
 import re
+from itertools import filterfalse, repeat
 from typing import Annotated
 
 from plugins.api import Record
 from plugins.files.charset import is_text
 from plugins.files.line_source import LineCollector, LineReader, lines_of
-from plugins.files.source import Chunk, FileOptions
+from plugins.files.source import BATCH, Chunk, FileOptions
 from plugins.options import InvalidOption, about
 
 
@@ -44,21 +45,22 @@ class TextReader(LineReader):
     options: LinesOptions
 
     def _records(self, text: bytes, lines: int, chunk: Chunk) -> list[Record]:  # noqa: ARG002 -- for others
+        raw, field = lines_of(text, self.line_end), self.options.field
         try:
-            found = text.decode(self.encoding).split(self.line_end.decode())
-        except UnicodeDecodeError:
             found = [
-                line
-                for one in lines_of(text, self.line_end)
-                if (line := self._decoded(one, chunk)) is not None
+                *(
+                    map(bytes.decode, raw)
+                    if self.encoding == "utf-8"
+                    else map(str, raw, repeat(self.encoding))
+                )
             ]
-        if b"\r" in text:
-            found = [line.rstrip("\r\n") for line in found]
-        field = self.options.field
+        except UnicodeDecodeError:
+            found = [line for one in raw if (line := self._decoded(one, chunk)) is not None]
+        filled = filterfalse(str.isspace, found)
         if not self.options.pattern:
-            return [{field: line} for line in found if line and not line.isspace()]
+            return [{field: line.rstrip("\r\n")} for line in filled]
         match = re.compile(self.options.pattern).fullmatch
-        matches = [(line, match(line)) for line in found if line and not line.isspace()]
+        matches = [(line, match(line.rstrip("\r\n"))) for line in filled]
         for line, one in matches:
             if one is None:
                 self.reject(line.encode(self.encoding), "the line does not match the pattern", chunk)
@@ -66,7 +68,7 @@ class TextReader(LineReader):
 
     def _decoded(self, line: bytes, chunk: Chunk) -> str | None:
         try:
-            return line.decode(self.encoding).rstrip("\r\n")
+            return line.decode(self.encoding)
         except UnicodeDecodeError:
             self.reject(line, f"not {self.encoding} text; set the option encoding", chunk)
             return None
@@ -77,4 +79,5 @@ class LinesCollector(LineCollector):
 
     Options = LinesOptions
     Reader = TextReader
+    most = 4 * BATCH  # a record is small, so the work for each batch counts
     suffixes = (".log", ".txt")

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
     from plugins.mongodb.connection import Collection
 
+DOLLAR = ord("$")
 LARGEST = 16_000_000
 """Bytes of a document. MongoDB's limit of 16 MiB includes what the sink adds."""
 
@@ -97,12 +98,10 @@ class MongoSink:
             return
         from pymongo import ReplaceOne
 
-        # `_key` makes a document large, so a copy is kept
         writes: list[Any] = [
-            ReplaceOne(self._key(document), RawBSONDocument(document.raw), upsert=True)
-            for document in documents
+            ReplaceOne(self._key(data), RawBSONDocument(data), upsert=True) for data in documents
         ]
-        self._steps.add(batch.end, writes, sum(len(document.raw) for document in documents))
+        self._steps.add(batch.end, writes, sum(map(len, documents)))
 
     async def check(self, batch: Batch) -> None:
         for record in batch.records:
@@ -163,23 +162,27 @@ class MongoSink:
         self.held, self.high = found["records"], msgspec.json.decode(found["high"])
         return msgspec.json.decode(found["position"])
 
-    def _encoded(self, record: Record, hidden: Mapping[str, str]) -> RawBSONDocument:
+    def _encoded(self, record: Record, hidden: Mapping[str, str]) -> bytes:
         """The record as BSON. Raises RecordError if MongoDB cannot hold it."""
         for field in self._context.key:
             if record.get(field) is None:
                 raise RecordError(record, f"the key field {field!r} is missing or null", code="key")
         try:
-            data = bson.encode(typed(record, self._options.types, hidden), codec_options=ENCODING)
+            types = self._options.types
+            data = bson.encode(
+                typed(record, types, hidden) if types or hidden else record, codec_options=ENCODING
+            )
         except (BSONError, ValueError, OverflowError, TypeError) as error:
             raise RecordError(record, str(error), code="value") from None
         if len(data) > LARGEST:
             raise RecordError(record, f"the record has more than {LARGEST} bytes", code="value")
-        if b"$" in data and any(name.startswith("$") for name in record):
+        if DOLLAR in data and any(name.startswith("$") for name in record):
             raise RecordError(record, "a field name starts with $", code="column")
-        return RawBSONDocument(data)
+        return data
 
-    def _key(self, document: RawBSONDocument) -> dict[str, Any]:
+    def _key(self, data: bytes) -> dict[str, Any]:
         """`$eq`: an object in a record is a value, never an operator."""
+        document = RawBSONDocument(data)
         return {field: {"$eq": document[field]} for field in self._context.key}
 
     async def _store(self, expected: Position, step: Step) -> None:

@@ -192,8 +192,9 @@ class _Page(NamedTuple):
 def _page(data: bytes, start: int, most: int, size: int) -> _Page:
     """The page that begins at `start`. It is full with `most` documents or `size` bytes."""
     count, last, at = 0, start, start
-    while at < len(data) and count < most and at - start < size:
-        last, at, count = at, at + size_at(data, at), count + 1
+    end = min(len(data), start + size)
+    while at < end and count < most:
+        last, at, count = at, at + size_at(data, at)[0], count + 1
     return _Page(last, at, full=count == most or at - start >= size)
 
 

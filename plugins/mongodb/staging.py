@@ -18,6 +18,7 @@ import hashlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+import bson
 from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
@@ -65,12 +66,16 @@ class Staging:
         if found["state"] == "dropped":
             raise _superseded(context.run)
 
-    async def write(self, documents: Sequence[RawBSONDocument]) -> None:
+    async def write(self, documents: Sequence[bytes]) -> None:
+        """Store each as `{shard, mark, record}`. The server adds the `_id`; the driver would take longer for it."""
         if documents:
-            tags = {"shard": self._context.shard, "mark": self._mark}
-            await self._staged.insert_many(
-                [{**tags, "record": document} for document in documents], ordered=False
-            )
+            empty = bson.encode({"shard": self._context.shard, "mark": self._mark, "record": {}})
+            # BSON: 4 bytes of length, the fields, a zero. So the empty record has 5 bytes.
+            fields, size = empty[4:-6], len(empty) - 5
+            staged = [
+                b"%b%b%b\0" % ((size + len(data)).to_bytes(4, "little"), fields, data) for data in documents
+            ]
+            await self._staged.insert_many([*map(RawBSONDocument, staged)], ordered=False)
             self._count += len(documents)
 
     def seal(self) -> tuple[int, ObjectId | None]:

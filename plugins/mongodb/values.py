@@ -15,6 +15,7 @@ Positions are extended JSON as text, so that the type of an `_id` and the order 
 import base64
 import contextlib
 import datetime as dt
+import struct
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
@@ -51,7 +52,7 @@ def _binary(value: Binary) -> Any:
 
 
 _DECODERS: dict[type[Any], Callable[[Any], Any]] = {
-    ObjectId: str,
+    ObjectId: ObjectId.__str__,
     dt.datetime: lambda value: value.isoformat(timespec="milliseconds") + "Z",
     Decimal128: str,
     Int64: int,
@@ -90,6 +91,8 @@ _WORDS = {
     list: "list",
 }
 _HIDDEN = {dt.datetime: "timestamp", bytes: "binary"}
+size_at = struct.Struct("<I").unpack_from
+"""(data, offset): the length of the document that begins there, in a tuple."""
 _LENIENT = _OPTIONS.with_options(unicode_decode_error_handler="replace")
 
 
@@ -101,18 +104,13 @@ def records(data: bytes) -> tuple[list[Record], list[Rejected]]:
         pass
     good, bad, at = list[Record](), list[Rejected](), 0
     while at < len(data):
-        end = at + size_at(data, at)
+        end = at + size_at(data, at)[0]
         try:
             good.append(bson.decode(data[at:end], _OPTIONS))
         except bson.errors.InvalidBSON as error:
             bad.append(Rejected(raw=bson.decode(data[at:end], _LENIENT), reason=str(error), code="encoding"))
         at = end
     return good, bad
-
-
-def size_at(data: bytes, at: int) -> int:
-    """The length of the document that begins at this offset."""
-    return int.from_bytes(data[at : at + 4], "little")
 
 
 def typed_document(data: bytes) -> dict[str, Any]:

@@ -7,6 +7,7 @@ A position is `COUNT.READER`: how many elements the run has taken, and by which 
 """
 
 import asyncio
+import itertools
 import uuid
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -31,10 +32,15 @@ AT_ONCE = 1000
 """Elements that are moved together."""
 _MOVE = """
 local found = redis.call(ARGV[1], KEYS[1], ARGV[2])
-if found then redis.call('RPUSH', KEYS[2], unpack(found)) end
-return found
+if not found then return false end
+redis.call('RPUSH', KEYS[2], unpack(found))
+local ends = {0}
+for index, element in ipairs(found) do ends[index + 1] = ends[index] + #element end
+return {table.concat(found), table.concat(ends, ' ')}
 """
-"""Moves elements from one list to another, and returns them. A command for each takes ten times as long."""
+"""Moves elements from one list to another, and returns them in one piece, with the offsets between them.
+The driver takes longer for each part of an answer than the node takes to read a record.
+"""
 
 
 class RedisListOptions(RedisOptions, kw_only=True):
@@ -143,4 +149,5 @@ class RedisList(RedisSource):
         if not found:
             first: Any = await redis.blmove(key, taken, 1, side, "RIGHT")
             return [] if first is None else [first]
-        return list(found)
+        joined, ends = found
+        return [joined[start:end] for start, end in itertools.pairwise(map(int, ends.split()))]

@@ -31,13 +31,15 @@ if TYPE_CHECKING:
     from redis.asyncio import Redis
     from redis.asyncio.client import Pipeline
 
+JOINED = 2000
+"""Records of small batches that share a transaction, which takes three round trips."""
 KEPT = 30 * 86_400
 """Seconds after which an unused position expires."""
 _FIELD = re.compile(r"\{([^{}]+)\}")
 
 
 class RedisSinkOptions(RedisOptions, kw_only=True):
-    """Give one of `hash`, `list` and `to_stream`."""
+    """Give one of `hash`, `list` and `stream`."""
 
     hash: Annotated[
         str | None,
@@ -68,7 +70,7 @@ class RedisSink:
     def __init__(self) -> None:
         self.held = 0
         self.high: Any = None
-        self._steps = Steps()
+        self._steps = Steps(JOINED)
 
     async def initialize(self, context: PluginContext) -> None:
         self._options: RedisSinkOptions = context.options
@@ -94,10 +96,11 @@ class RedisSink:
             return msgspec.json.decode(found.get(b"position", b"null"))
 
     async def write(self, batch: Batch) -> None:
-        self._steps.add(batch.end, [self._write(record) for record in batch.records], batch.bytes)
+        form = self._write if self._options.list is None else to_json
+        self._steps.add(batch.end, [*map(form, batch.records)], batch.bytes)
 
     async def check(self, batch: Batch) -> None:
-        for record in batch.records:
+        for record in batch.records if self._options.list is None else ():
             self._write(record)
 
     async def commit(self, expected: Position, to: Position) -> None:
@@ -118,10 +121,8 @@ class RedisSink:
         await self._connection.close()
 
     def _write(self, record: Record) -> tuple[str, Any]:
-        """Where the record goes, and in which form. Raises RecordError if Redis cannot hold it."""
+        """The key of the hash or stream, and the fields. Raises RecordError if Redis cannot hold it."""
         options = self._options
-        if options.list is not None:
-            return options.list, to_json(record)
         fields = packed(record)
         if not fields:
             raise RecordError(record, "the record has no fields with values", code="value")
@@ -144,8 +145,7 @@ class RedisSink:
             if found != encoded(expected):
                 raise PositionMoved(msgspec.json.decode(found))
             pipeline.multi()  # type: ignore[no-untyped-call]  # the driver lacks the type
-            for key, value in step.writes:
-                self._add(pipeline, key, value)
+            self._add(pipeline, step.writes)
             held = self.held + len(step.writes)
             place: dict[Any, Any] = {
                 "position": encoded(step.end),
@@ -161,14 +161,17 @@ class RedisSink:
                 raise PositionMoved(msgspec.json.decode(moved or b"null")) from None
         self.held = held
 
-    def _add(self, pipeline: "Pipeline", key: str, value: Any) -> None:
+    def _add(self, pipeline: "Pipeline", writes: list[Any]) -> None:
         if self._options.list is not None:
-            pipeline.rpush(key, value)
+            if writes:
+                pipeline.rpush(self._options.list, *writes)
         elif self._options.stream is not None:
-            pipeline.xadd(key, value, maxlen=self._options.max_length)
+            for key, fields in writes:
+                pipeline.xadd(key, fields, maxlen=self._options.max_length)
         else:
-            pipeline.delete(key)
-            pipeline.hset(key, mapping=value)
+            for key, fields in writes:
+                pipeline.delete(key)
+                pipeline.hset(key, mapping=fields)
 
 
 def encoded(value: Any) -> bytes:

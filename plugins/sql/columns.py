@@ -23,10 +23,11 @@ TRIES = 5
 
 def columnar(records: Sequence[Record]) -> dict[str, Sequence[Any]]:
     """The records by field. Missing fields are null."""
-    shapes = dict.fromkeys(map(tuple, records))
-    names = list(dict.fromkeys(chain.from_iterable(shapes)))
-    if len(shapes) == 1:
-        return dict(zip(names, zip(*map(dict.values, records), strict=True), strict=True))
+    names = list(records[0]) if records else []
+    if all(map(names.__eq__, map(list, records))):
+        values = list(chain.from_iterable(map(dict.values, records)))
+        return {name: values[index :: len(names)] for index, name in enumerate(names)}
+    names = list(dict.fromkeys(chain.from_iterable(records)))
     return {name: [record.get(name) for record in records] for name in names}
 
 

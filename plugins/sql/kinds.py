@@ -77,11 +77,13 @@ def takes(column: Column, values: Sequence[Any], *, check: bool) -> bool:
     `check`: look at each value. Otherwise text counts as right for every column, because the database refuses what is
     not, and only then is it worth the time.
     """
-    kind, types = base(column.kind), set(map(type, values)) - {type(None)}
-    if kind in ("", "json") or not types:
+    kind = base(column.kind)
+    if kind in ("", "json"):
         return True
     if kind == "text":
-        return not check or column.room is None or max(map(len, map(str, values))) <= column.room
+        lengths = (len(str(value)) for value in values if value is not None)
+        return not check or column.room is None or max(lengths, default=0) <= column.room
+    types = set(map(type, values))
     if list in types or dict in types:
         return False
     if _WRONG.get(kind, {bool, int, float, Decimal}) & types:

@@ -6,24 +6,26 @@ a pooler such as PgBouncer may stand between.
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import contextlib
-import csv
+import functools
 import io
 import itertools
-import secrets
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Self
 
 import asyncpg
 import msgspec
 
 from plugins.api import CollectError, Permanent, Record, Retryable
+from plugins.digits import to_json
 from plugins.sql.database import VALUE, Column, Database, Index, Page, Row, Table, upserting
 from plugins.sql.place import Access, shown, tls_context, unreachable
 from plugins.sql.values import as_text, decimal, finite, from_base64, iso, single, to_base64
 
 UPSERT = "collect_upsert"
-NULL = f"null-{secrets.token_hex(8)}"
-"""Stands for null in a COPY. No text of a user can be the same."""
+ESCAPE = re.compile(rb"\\(?:u....|.)")
+CONTROL = re.compile(rb"\\[bfnrtu]")
+"""The escapes of JSON: all of them, and those that COPY does not know."""
 NUL = b"\\u0000"
 """The character NUL in JSON."""
 CHUNK = 200
@@ -247,19 +249,20 @@ class Postgresql(Database):
             values = [value and int(value) for value in values]
         else:
             values = as_text(column, values, types)
-        return [NULL if value is None else value for value in values] if type(None) in types else values
+        if float in types and b"null" in to_json([*filter(None, values)]):  # JSON has no infinite numbers
+            return [finite(value) if isinstance(value, float) else value for value in values]
+        return values
 
     async def _copy(self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]]) -> None:
-        text = io.StringIO(newline="")
-        csv.writer(text).writerows(zip(*columns.values(), strict=True))
         with self._explained():
             await self._connection.copy_to_table(
                 table,
                 schema_name=schema,
                 columns=[*columns],
-                source=io.BytesIO(text.getvalue().encode()),
+                source=io.BytesIO(_csv(zip(*columns.values(), strict=True))),
                 format="csv",
-                null=NULL,
+                null="null",
+                escape="\\",
             )
 
     def _column(self, name: str, of: Any) -> Column:
@@ -311,6 +314,20 @@ SELECT array(SELECT attname::text FROM unnest(indkey[0:indnkeyatts - 1]) WITH OR
              JOIN pg_attribute ON attrelid = indrelid AND attnum = number ORDER BY place),
        indisunique, indisprimary
 FROM pg_index WHERE indrelid = {VALUE}::int8::oid AND indisvalid AND indpred IS NULL AND indexprs IS NULL"""
+
+
+def _csv(rows: Iterable[Row]) -> bytes:
+    """A list of JSON without its brackets is a line of CSV, except for escapes. The module `csv` is much slower.
+
+    Each text is in quotes, so the server never takes it for null.
+    """
+    text = b"\n".join([line[1:-1] for line in map(to_json, rows)])
+    return ESCAPE.sub(lambda found: _unescaped(found[0]), text) if CONTROL.search(text) else text
+
+
+@functools.cache
+def _unescaped(escape: bytes) -> bytes:
+    return msgspec.json.decode(b'"%b"' % escape, type=str).encode() if CONTROL.match(escape) else escape
 
 
 def _numbered(statement: str) -> str:

@@ -11,6 +11,7 @@ If rows may share a position, which happens in queries and views, a page ends wh
 import asyncio
 import math
 from collections.abc import AsyncIterator, Sequence
+from itertools import repeat
 from typing import Any
 
 import msgspec
@@ -165,8 +166,9 @@ class Scan:
         return Portion(self._records(sound), end, rejected)
 
     def _records(self, rows: Sequence[Row]) -> list[Record]:
-        names = self._names
-        records = [dict(zip(names, row, strict=False)) for row in rows]  # a hidden column may follow
+        records: list[Record] = [
+            *map(dict, map(zip, repeat(self._names), rows))
+        ]  # a hidden column may follow
         for name, json in self._fixed:
             for record in records:
                 if (value := record[name]) is not None:

@@ -5,11 +5,14 @@ import asyncio
 import contextlib
 import math
 import sqlite3
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Annotated, Any, Self, TypeVar
+
+import msgspec
 
 from plugins.api import CollectError, Permanent, Record, Retryable
 from plugins.digits import are_many
@@ -27,6 +30,9 @@ BUSY = 30.0
 """Seconds to wait while another connection writes to the file. Every shard of a run is such a writer."""
 STEPS = 100_000
 """Steps of SQLite's virtual machine between two looks at the clock: about a millisecond."""
+
+_Finite = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
+_PLAIN = list[tuple[int | _Finite | str | None, ...]]
 
 _READS = {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_RECURSIVE}
 _PRAGMAS = {"table_info", "index_list", "index_info"}
@@ -156,7 +162,8 @@ class Sqlite(Database):
         return are_many(text) and any(_is_large(value) for record in records for value in record.values())
 
     def refusal(self, value: Any, text: bytes) -> str:  # noqa: ARG002 -- for others
-        return "is an integer of more than 64 bits" if _is_large(value) else ""
+        remedy = 'give the field the type "text" with the transform fields'
+        return f"is an integer of more than 64 bits; {remedy}" if _is_large(value) else ""
 
     def encode(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
         return as_text(column, values, set(map(type, values)))
@@ -285,16 +292,13 @@ def _read(db: sqlite3.Connection, statement: str, values: Sequence[Any], most: i
 
 
 def _plain(rows: list[Row]) -> tuple[list[Row], int]:
-    """The rows with JSON values, and how much text they hold. Most columns need no look at each value."""
-    columns, length, changed = list(zip(*rows, strict=True)), 0, False
-    for index, column in enumerate(columns):
-        kinds, known = set(map(type, column)) - {type(None)}, filter(None, column)
-        if kinds <= {str}:
-            length += sum(map(len, known))
-        elif not (kinds <= {int, float} and math.isfinite(sum(known))):
-            length += sum(len(value) for value in column if isinstance(value, str | bytes))
-            columns[index], changed = tuple(map(_json, column)), True
-    return (list(zip(*columns, strict=True)) if changed else rows), length
+    """The rows with JSON values, and about how many bytes they hold. Most rows need no look at each value."""
+    try:
+        msgspec.convert(rows, _PLAIN)
+        return rows, len(msgspec.msgpack.encode(rows))
+    except (msgspec.ValidationError, UnicodeEncodeError):
+        length = sum(len(value) for row in rows for value in row if isinstance(value, str | bytes))
+        return [tuple(map(_json, row)) for row in rows], length
 
 
 def _json(value: Any) -> Any:

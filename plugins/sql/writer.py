@@ -5,7 +5,9 @@ own. So the publish of a full run finds the rows that the run did not see, and l
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+import contextlib
 import hashlib
+import operator
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Literal
@@ -57,8 +59,6 @@ class Writer:
         self._key = context.key if context.mode == "upsert" else ()
         self._filled: dict[str, str] = {}
         """A table of the user -> the table that this run fills: a staging table or itself."""
-        self._shapes: set[tuple[str, ...]] = set()
-        """Field names that were found to be valid."""
 
     def check(self, records: Sequence[Record]) -> int:
         """The size of the records as JSON. Raises RecordError if no table can hold one."""
@@ -66,12 +66,12 @@ class Writer:
             text = msgspec.json.encode(records)
         except (TypeError, ValueError, OverflowError):
             text = b""
-        shapes = set(map(tuple, records)) - self._shapes
-        missing = any(record.get(field) is None for field in self._context.key for record in records)
-        if not text or shapes or missing or self._db.may_refuse(records, text):
+        names = set[str]().union(*records)
+        keys = {type(record.get(field)) for field in self._context.key for record in records}
+        wrong = keys & {list, dict, type(None)} or not all(map(_is_name, names))
+        if not text or wrong or self._db.may_refuse(records, text):
             for record in records:
                 self._check(record)
-            self._shapes |= shapes
         return len(text)
 
     def _check(self, record: Record) -> None:
@@ -80,7 +80,7 @@ class Writer:
                 reason = f"the key field {field!r} is missing, null, a list or an object"
                 raise RecordError(record, reason, code="key")
         for name, value in record.items():
-            if not name or not name.isprintable() or name.lower().startswith("_collect_"):
+            if not _is_name(name):
                 raise RecordError(record, f"{name!r} is not a valid column name", code="column")
             try:
                 reason = self._db.refusal(value, msgspec.json.encode(value))
@@ -175,12 +175,20 @@ def marking(db: Database, place: str, where: str) -> tuple[str, Any]:
     return f"UPDATE {place} SET {column.quoted} = {mark} WHERE {column.quoted} IS NULL AND ({where})", now
 
 
+def _is_name(name: str) -> bool:
+    return bool(name) and name.isprintable() and not name.lower().startswith("_collect_")
+
+
 def _count(values: Values) -> int:
     return len(next(iter(values.values()), ()))
 
 
 def _last_of_each(values: Values, key: Sequence[str]) -> dict[str, Sequence[Any]]:
     """Of the records with equal keys the last one. They are sorted, so two shards lock rows in the same order."""
+    first = values[key[0]]
+    with contextlib.suppress(TypeError):
+        if all(map(operator.lt, first, first[1:])):  # as most sources give them
+            return dict(values)
     last = {found: place for place, found in enumerate(zip(*(values[field] for field in key), strict=True))}
     try:
         places = [last[found] for found in sorted(last)]

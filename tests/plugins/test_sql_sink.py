@@ -191,12 +191,19 @@ async def test_records_that_postgresql_cannot_hold(postgres: Base) -> None:
 async def test_texts_arrive_as_they_are(base: Base, count: int) -> None:
     """Also what the way to the server could take for something else."""
     texts = ["", "NULL", r"\N", "a\\", "'", '"', "a,b", "x\r\ny\n", "\t", "%s", "é🙂", " a ", "{}", "\\'; --"]
+    texts += ["null", r"C:\new\u0041", "\\\n", "\x01\b\f", "a\n\\.\nb", '\\"', "],["]
     rows = [
         {"id": number, "v": texts[number % len(texts)], "n": None if number % 2 else "x"}
         for number in range(count)
     ]
     await put(base, rows, **KEYED)
     assert sorted(base.table("t"), key=lambda row: row["id"]) == rows
+
+
+async def test_an_infinite_number_does_not_become_null(postgres: Base) -> None:
+    rows = [{"id": number, "v": value} for number, value in enumerate([1e-7, None, float("-inf"), 0.0])]
+    await put(postgres, rows, **KEYED)
+    assert sorted(postgres.table("t"), key=lambda row: row["id"]) == rows
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """`python -m tests.speed`: measures all sources and sinks, and writes docs/performance.md. It takes some minutes.
 
-`python -m tests.speed SYSTEM` measures one system, such as `files`, and prints the rows of the tables.
+`python -m tests.speed SYSTEM [ROW]` measures one system, such as `files`, and prints the rows of the tables.
 """
 
 import argparse
@@ -100,8 +100,8 @@ class Meter:
         return f"| {self._case.name} | {rates} | {most / 1e6:.0f} MB |"
 
 
-async def measure(name: str) -> None:
-    """Print the rows of a system, each after its role."""
+async def measure(name: str, only: str) -> None:
+    """Print the rows of a system, each after its role. `only`: a part of their names."""
     system, count, many = SYSTEMS[name]
     Ready.records = made(count)
     with tempfile.TemporaryDirectory() as made_folder:
@@ -109,7 +109,7 @@ async def measure(name: str) -> None:
         worker = Worker(folder)
         async with system(folder, Ready.records) as cases:
             for role, some in (("source", cases.sources), ("sink", cases.sinks)):
-                for case in some:
+                for case in (case for case in some if only in case.name):
                     print(role, await Meter(worker, role, case, many).row(), flush=True)
         await worker.close()
 
@@ -135,12 +135,13 @@ def write(systems: list[str]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.speed", description=__doc__)
     parser.add_argument("system", nargs="?", choices=list(SYSTEMS))
+    parser.add_argument("row", nargs="?", default="", help="a part of the name of the rows to measure")
     args = parser.parse_args()
     if args.system is None:
         write(list(SYSTEMS))
         return
     tune_interpreter()
-    uvloop.run(measure(args.system))
+    uvloop.run(measure(args.system, args.row))
 
 
 if __name__ == "__main__":

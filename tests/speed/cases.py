@@ -452,8 +452,8 @@ SYSTEMS = {
     "sqlite": (sqlite, 100_000, 25_000),
     "postgresql": (postgresql, 20_000, 25_000),
     "mariadb": (mariadb, 20_000, 25_000),
-    "mongodb": (mongodb, 5_000, 12_000),
-    "redis": (redis, 5_000, 12_000),
+    "mongodb": (mongodb, 20_000, 12_000),
+    "redis": (redis, 20_000, 12_000),
     "rabbitmq": (rabbitmq, 5_000, 12_000),
     "http": (http, 50_000, 25_000),
 }
