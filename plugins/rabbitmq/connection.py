@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated
 
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 SCHEMES = {"amqp": 5672, "amqps": 5671}
 PATIENCE = 30.0
 """Seconds for any answer of the server."""
+
+logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # it logs each error that it raises, with a traceback
 
 
 class RabbitOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

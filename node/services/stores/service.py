@@ -40,7 +40,14 @@ class Stores(Service):
         self.calls = {"verify-store": self._verify}
 
     async def run(self) -> None:
-        await asyncio.gather(*map(self._keep, self._stores))
+        running = {asyncio.create_task(self._keep(name)) for name in self._stores}
+        try:
+            await asyncio.Event().wait()
+        finally:
+            while running:  # drivers use `wait_for`, which may swallow a cancellation in Python 3.11
+                for task in running:
+                    task.cancel()
+                _, running = await asyncio.wait(running, timeout=RETRY)
 
     def warnings(self) -> Iterable[str]:
         node = self.host.config.node.name

@@ -2,9 +2,10 @@
 
 import asyncio
 import contextlib
+import gc
 import json
 import uuid
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any, Self
 
@@ -27,6 +28,9 @@ from tests.node.running import local_config, over, ready, token_of
 from tests.plugins.databases import Base
 from tests.plugins.queues import Queue
 
+# pymongo leaves a socket to the garbage collector if a client is closed while its monitor connects
+pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
+
 SMALL = {"source": {"plugin": "bench", "records": 7}, "sink": {"plugin": "discard"}}
 
 
@@ -35,7 +39,7 @@ def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror, "PAUSE", 0.1)
     monkeypatch.setattr(mirror, "LOOK_EVERY", 0.5)
     monkeypatch.setattr(service, "RETRY", 0.3)
-    monkeypatch.setattr("plugins.mongodb.connection.PATIENCE", 3000)
+    monkeypatch.setattr("plugins.mongodb.connection.PATIENCE", 6000)
 
 
 class Relay:
@@ -102,6 +106,12 @@ async def node(
             yield app, client
     finally:
         await app.stop()
+
+
+@pytest.fixture(autouse=True)
+def _no_garbage_for_other_tests() -> Iterator[None]:
+    yield
+    gc.collect()
 
 
 async def until(condition: Callable[[], object]) -> None:
