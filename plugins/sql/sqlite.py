@@ -207,12 +207,21 @@ class Sqlite(Database):
                 isolation_level=None,
                 check_same_thread=False,
             )
+            self._refuse_link(db)
             db.set_progress_handler(lambda: time.monotonic() > self._deadline, STEPS)
             if not self._writes:
                 db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, LONGEST)
                 db.execute("PRAGMA trusted_schema = OFF")
                 db.set_authorizer(_authorize)
             self._db = db
+
+    def _refuse_link(self, db: sqlite3.Connection) -> None:
+        """SQLite takes no descriptor, and follows links. So ask it which file it has opened."""
+        if Path(db.execute("PRAGMA database_list").fetchone()[2]) != self._file:
+            db.close()
+            raise Permanent(
+                f"{self.where}: became a link while it was opened; use the file itself", code="path"
+            )
 
     def _close(self) -> None:
         with self._busy:

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from plugins import tree
+from plugins.api import Permanent
+from plugins.sql.sqlite import Sqlite
 from plugins.tree import Outside, Tree
 
 
@@ -117,3 +119,11 @@ def test_a_file_that_becomes_a_link_is_never_followed(root: Path) -> None:
         other.join()
     assert b"no" not in seen
     assert b"a.csv" in seen
+
+
+@pytest.mark.parametrize("writes", [False, True])
+async def test_a_database_that_became_a_link_is_not_used(tmp_path: Path, writes: bool) -> None:
+    (tmp_path / "outside.db").touch()
+    (tmp_path / "checked.db").symlink_to("outside.db")
+    with pytest.raises(Permanent, match="became a link"):
+        await Sqlite(tmp_path / "checked.db", "checked.db", 60, writes=writes).connect()
