@@ -106,9 +106,11 @@ def test_a_file_that_becomes_a_link_is_never_followed(root: Path) -> None:
 
     other = threading.Thread(target=exchange)
     other.start()
-    seen = set()
+    seen = set[bytes]()
     try:
-        for _ in range(3000):
+        for tries in range(3_000_000):
+            if tries >= 3000 and b"a.csv" in seen:  # on a busy host the other thread may stand still for long
+                break
             try:
                 with Tree(root).open("a.csv") as file:
                     seen.add(file.read())
