@@ -165,16 +165,28 @@ class Errors(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class Expect(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What a run must bring. Otherwise it fails, and the earlier result stays."""
+    """What you expect of each run."""
 
     records: Annotated[
         Annotated[int, Meta(ge=0)] | None,
         about(
-            "The least number of records. `0` allows an empty result. Without this key, a full run may be empty "
-            "only if nothing is published yet.",
+            "The least number of records. A run with fewer fails, and the earlier result stays. `0` allows an empty "
+            "result. Without this key, a full run may be empty only if nothing is published yet.",
             1000,
         ),
     ] = None
+    max_records: Annotated[
+        Count | None, about("A run that reads more records is published, and raises an alert.", 50_000)
+    ] = None
+    deadline: Annotated[
+        Timeout | None,
+        about(
+            "How soon after it is due a run must end. It goes before other tasks of its tenant and priority. "
+            "A later end raises an alert.",
+            "30m",
+        ),
+    ] = None
+    anomalies: Annotated[bool, about("`false`: do not compare a run with earlier runs.", False)] = True
 
 
 class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -276,6 +288,34 @@ class Records(msgspec.Struct):
     dropped: dict[str, int] = {}
 
 
+class Anomaly(msgspec.Struct, frozen=True):
+    """What is unusual about a run. `cause`: the same words for all tasks. `text`: with the figures."""
+
+    cause: str
+    text: str
+
+
+class Band(msgspec.Struct, frozen=True):
+    """A prediction. Four of five values lie between `low` and `high`."""
+
+    low: float
+    expected: float
+    high: float
+
+
+class Forecast(msgspec.Struct, kw_only=True):
+    """What earlier runs predict for the current run, or else for the next.
+
+    `records`: read from the source. `seconds`: its duration. `ends_in`: seconds from now; null if no run is planned.
+    `learning`: there are too few runs to find anomalies.
+    """
+
+    records: Band
+    seconds: Band
+    ends_in: Band | None
+    learning: bool
+
+
 class Run(msgspec.Struct, kw_only=True):
     """One execution of a task. `shards`: how many are in which state. `progress`: 0 to 1. `rate`: records per
     second. `new_fields`: for each stream, the fields that no run before has found, if the task has the transform
@@ -295,10 +335,15 @@ class Run(msgspec.Struct, kw_only=True):
     eta_s: float | None = None
     error: str | None = None
     new_fields: dict[str, list[str]] = {}
+    anomalies: list[Anomaly] = []
 
 
 class Task(msgspec.Struct, kw_only=True):
-    """A task and its latest run. `reason`: why it is in this state. `warnings`: what its owner should know."""
+    """A task and its latest run. `reason`: why it is in this state. `warnings`: what its owner should know.
+
+    `lag_s`: the age of a scheduled task's data, in seconds since its last good run began. `late_s`: for how long a run
+    should have been over.
+    """
 
     id: str
     name: str | None
@@ -317,6 +362,9 @@ class Task(msgspec.Struct, kw_only=True):
     run: Run | None
     as_of: str
     warnings: list[str] = []
+    forecast: Forecast | None = None
+    lag_s: float | None = None
+    late_s: float | None = None
 
 
 class SubmitPlan(msgspec.Struct, kw_only=True):

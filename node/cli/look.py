@@ -11,7 +11,8 @@ from node.causes import causes
 from node.cli.failures import OK, USAGE, Failure, clean
 from node.cli.output import colourful, emit, facts, table
 from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, Ref, Tenant, call
-from node.schema import Run, Task, TaskPage
+from node.schema import Band, Run, Task, TaskPage
+from node.spec.units import duration_text
 
 if TYPE_CHECKING:
     from node.client.client import Client
@@ -296,7 +297,25 @@ def task_text(task: Task, names: Names) -> str:
             "run": run.id,
             **{f"run {k}": v for k, v in run_row(run).items() if k != "run" and v is not None},
         }
-    return facts(head, colour=colourful())
+    return facts(head | _outlook(task), colour=colourful())
+
+
+def _outlook(task: Task) -> dict[str, str | None]:
+    """Whether the task is in time, and what its earlier runs predict."""
+    times = {"lag": task.lag_s, "late by": task.late_s}
+    found = {name: duration_text(seconds) if seconds else None for name, seconds in times.items()}
+    if (forecast := task.forecast) is None:
+        return found
+    return found | {
+        "expected records": _band(forecast.records, "{:,.0f}".format),
+        "expected duration": _band(forecast.seconds, duration_text),
+        "expected end": f"in {_band(forecast.ends_in, duration_text)}" if forecast.ends_in else None,
+        "anomalies": "still learning" if forecast.learning else None,
+    }
+
+
+def _band(band: Band, text: Callable[[float], str]) -> str:
+    return f"{text(band.expected)} ({text(band.low)} to {text(band.high)})"
 
 
 def run_row(run: Run) -> dict[str, Any]:
@@ -317,6 +336,7 @@ def run_row(run: Run) -> dict[str, Any]:
         "started": run.started_at,
         "finished": run.finished_at,
         "error": run.error,
+        "unusual": "; ".join(anomaly.text for anomaly in run.anomalies) or None,
     }
 
 

@@ -12,11 +12,12 @@ from typing import Any
 import msgspec
 
 from gossip.identity import NodeId
+from node.core.forecast.prediction import seconds_left
 from node.core.machine import Core
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import covered_by, cursor_of
 from node.core.scheduling.task import LiveTask
-from node.schema import Coverage, DeadLetterItem, ErrorEntry, Records, Run, Shard, Task
+from node.schema import Band, Coverage, DeadLetterItem, ErrorEntry, Forecast, Records, Run, Shard, Task
 from node.spec.effective import Effective, effective
 from plugins import ordering
 from sharding.ids import TaskId
@@ -231,12 +232,41 @@ class TaskReader:
             (run for run in reversed(runs) if run.state not in merge.TERMINAL), runs[-1] if runs else None
         )
 
+    def with_anomalies(self, run: Run) -> Run:
+        if self.facts.runs and (past := self.work.past.recent.get(run.id)):
+            run.anomalies = past.anomalies
+        return run
+
+    def _forecast(self, run: Run | None) -> Forecast | None:
+        if run is None or len(self.facts.runs) < 2:
+            return None
+        past, live = self.work.past, self.live_run
+        planned = self.work.scheduled and not self.desired.paused
+        next_ms = self.work.next_after(self.wall_ms) if planned else self.wall_ms
+        records, seconds = past.records(live.request.at_ms if live else next_ms), past.seconds()
+        if records is None or seconds is None:
+            return None
+        ends, durations = [], msgspec.structs.astuple(seconds)
+        if live is not None and not self.desired.paused:
+            elapsed = (self.wall_ms - live.started_ms) / 1000
+            ends = sorted(
+                seconds_left(whole, elapsed=elapsed, progress=run.progress, by_rate=run.eta_s)
+                for whole in durations
+            )
+        elif planned:
+            ends = [(next_ms - self.wall_ms) / 1000 + whole for whole in durations]
+        ends_in = Band(*(round(end, 1) for end in ends)) if any(ends) else None
+        return Forecast(records=records, seconds=seconds, ends_in=ends_in, learning=past.learning)
+
     # ---- the shapes
 
     def task(self) -> Task:
         state, reason = self.state()
         spec = self.effective.spec
         run = self.current_run()
+        forecast = self._forecast(run)
+        if run and self.live_run and forecast and forecast.ends_in:
+            run.eta_s = forecast.ends_in.expected
         updated = max(self.entry.created_ms, self.desired.updated_ms, _run_ms(run))
         return Task(
             id=str(self.id),
@@ -253,7 +283,10 @@ class TaskReader:
             next_run_at=self._next_run_at(),
             steward=self.core.steward_of(self.id.slot),
             spec={**msgspec.to_builtins(self.effective.current), "priority": self.effective.priority},
-            run=run,
+            run=run and self.with_anomalies(run),
+            forecast=forecast,
+            lag_s=self.work.lag(self.wall_ms),
+            late_s=self.work.late(self.wall_ms),
             as_of=instant(self.wall_ms),
             warnings=[self._rival_warning(ms, origin) for ms, origin in self.entry.lost],
         )

@@ -51,7 +51,7 @@ def bulk_kind(specs: list[bytes]) -> Kind | None:
         brief.schedule is None
         and brief.mode == "full"
         and brief.placement is None
-        and brief.expect.records is None
+        and brief.expect == Expect()
         and b'"secret"' not in text
         and b'"on_partition"' not in text  # the default is left out of the spec
     )

@@ -28,7 +28,7 @@ DURATION_FORM = 'a duration such as "250ms", "5s", "10m", "2h", "1d" (or a numbe
 SIZE_FORM = 'a size such as "64MiB", "500kB" (or a number of bytes)'
 RATE_FORM = 'a rate such as "50/s", "600/m" (or a number per second)'
 
-SECTIONS = ("limits", "retry", "incremental")
+SECTIONS = ("limits", "retry", "incremental", "expect")
 """The tables of a task that have amounts."""
 
 _PART = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h|d|w)\s*", re.ASCII)
@@ -45,6 +45,14 @@ def duration(value: str | float) -> float:
     if not _DURATION.fullmatch(text):
         raise ValueError(f"{value!r} is not {DURATION_FORM}")
     return _number(sum(float(number) * SECONDS[unit] for number, unit in _PART.findall(text)), DURATION_FORM)
+
+
+def duration_text(seconds: float) -> str:
+    """For people: "0.25 s", "90 s", "12.5 min"."""
+    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{round(seconds / length, 1):g} {unit}"
+    return f"{round(seconds, 2):.3g} s"
 
 
 def size(value: str | float) -> int:
@@ -82,7 +90,7 @@ def _number(value: float, form: str) -> float:
 AMOUNTS = {
     "rate": rate,
     "batch_bytes": size,
-    **dict.fromkeys(("timeout", "delay", "max_delay", "lag", "expires", "ttl"), duration),
+    **dict.fromkeys(("timeout", "delay", "max_delay", "lag", "expires", "ttl", "deadline"), duration),
 }
 
 
@@ -100,7 +108,7 @@ def with_numbers(table: Any, problems: Problems, pointer: str = "") -> Any:
         elif key in AMOUNTS and isinstance(value, str | int | float) and not isinstance(value, bool):
             try:
                 found[key] = AMOUNTS[key](value)
-                if key in ("timeout", "batch_bytes") and not found[key]:
+                if key in ("timeout", "deadline", "batch_bytes") and not found[key]:
                     raise ValueError("must be above zero; leave it out for no limit")
             except ValueError as error:
                 problems.add(f"{pointer}/{key}", str(error), value=value)

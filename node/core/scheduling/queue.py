@@ -1,4 +1,4 @@
-"""Which waiting work is next: fair shares between tenants, then strict priorities, then first come, first served.
+"""Which waiting work is next: fair shares between tenants, then strict priorities, then deadlines, then arrival.
 
 Tenants come before priorities. Otherwise one tenant could stop all others by giving its tasks the highest priority.
 
@@ -12,6 +12,8 @@ With the first unusual event (a user's request, a failure, a dead letter) the ta
 `task.LiveTask`.
 """
 
+import math
+from bisect import insort
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
@@ -30,7 +32,8 @@ UNLIMITED = 1 << 60
 class Item(Protocol):
     """Work that waits to be leased. An item is queued once; pushing it again changes nothing. `short`: whether it
     needs a node's credit for short jobs or for long ones. `first`: whether it goes before the others of its tenant,
-    even beyond the tenant's limit. `jobs`: how many of its jobs are leased now.
+    even beyond the tenant's limit. `jobs`: how many of its jobs are leased now. `start_by`: the Unix time at which it
+    must start to meet its deadline; infinite without a deadline.
     """
 
     queued: bool
@@ -44,6 +47,8 @@ class Item(Protocol):
     @property
     def first(self) -> bool: ...
     @property
+    def start_by(self) -> float: ...
+    @property
     def jobs(self) -> int: ...
 
 
@@ -54,7 +59,7 @@ def _level(item: Item) -> int:
 class _Lane:
     """The short items or the long items. They take different places on a node, so each kind is shared by itself.
 
-    `queues`: tenant -> level -> items in order of arrival. Empty queues are removed.
+    `queues`: tenant -> level -> items by deadline and arrival. Empty queues are removed.
     """
 
     def __init__(self) -> None:
@@ -63,7 +68,11 @@ class _Lane:
         self._now = 0.0
 
     def add(self, item: Item, level: int) -> None:
-        self.queues.setdefault(item.tenant, {}).setdefault(level, deque()).append(item)
+        queue = self.queues.setdefault(item.tenant, {}).setdefault(level, deque())
+        if item.start_by == math.inf:
+            queue.append(item)
+        else:
+            insort(queue, item, key=lambda each: each.start_by)
 
     def remove(self, item: Item, level: int) -> None:
         levels = self.queues[item.tenant]
@@ -197,6 +206,7 @@ class BulkGroup:
 
     short = True
     first = False
+    start_by = math.inf
 
     __slots__ = ("batch", "leased", "outcomes", "pending", "priority", "queued", "slot", "tenant")
 

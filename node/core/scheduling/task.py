@@ -1,9 +1,11 @@
 """The tasks on which their steward still has to act: requests, schedule and current run of each."""
 
 import datetime as dt
+import math
 from collections.abc import Iterator
 
 from gossip.identity import NodeId
+from node.core.forecast.past_runs import PastRuns
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.eligibility import Needs, secrets_in
 from node.core.scheduling.rates import concurrent, rate_share
@@ -28,6 +30,9 @@ WORTH_TELLING = 0.1
 many shards ends.
 """
 
+GRACE = 60.0
+"""Seconds that a run without a deadline may wait for a node before it counts as late."""
+
 WorkKey = tuple[int, str, int]
 _NO_FACTS = TaskFacts()
 
@@ -36,7 +41,7 @@ class LiveTask:
     """A task in the memory of its steward; an `Item` of the backlog."""
 
     __slots__ = (
-        "desired", "due", "effective", "entry", "id", "needs", "over", "queued", "run", "seen_ms", "wake_at",
+        "_past", "desired", "due", "effective", "entry", "id", "needs", "over", "queued", "run", "seen_ms", "wake_at",
     )  # fmt: skip
 
     def __init__(self, task: TaskId, entry: Batch, effective: Effective, desired: Desired) -> None:
@@ -53,6 +58,7 @@ class LiveTask:
         self.seen_ms = 0
         self.wake_at = 0.0
         self.needs = needs_of(effective.spec, entry)
+        self._past: PastRuns | None = None
 
     @property
     def tenant(self) -> str:
@@ -70,6 +76,41 @@ class LiveTask:
     @property
     def jobs(self) -> int:
         return 0 if self.run is None else len(self.run.leased())
+
+    @property
+    def past(self) -> PastRuns:
+        if self._past is None or self._past.effective is not self.effective:
+            self._past = PastRuns(self.effective)
+        self._past.catch_up(self.facts, self.desired)
+        return self._past
+
+    @property
+    def start_by(self) -> float:
+        deadline = self.effective.spec.expect.deadline
+        if deadline is None or self.run is None:
+            return math.inf
+        seconds = self.past.seconds()
+        return self.run.request.at_ms / 1000 + deadline - (seconds.high if seconds else 0)
+
+    def lag(self, wall_ms: int) -> float | None:
+        """Seconds since the last good run of a scheduled task began, or else since its first run was due."""
+        if not self.scheduled:
+            return None
+        last = self.past.last_good
+        since = last.started_ms if last else self.next_after(self.entry.created_ms)
+        return (wall_ms - since) / 1000 if wall_ms >= since else None
+
+    def late(self, wall_ms: int) -> float | None:
+        """For how many seconds the run that is due should have been over. None: it is not late."""
+        due_ms = self.run.request.at_ms if self.run else min(self.due, default=None)
+        if due_ms is None or self.desired.paused:
+            return None
+        expect = self.effective.spec.expect
+        allowed = expect.deadline
+        if allowed is None and expect.anomalies and self.scheduled and (seconds := self.past.seconds()):
+            allowed = 1.5 * seconds.high + GRACE
+        over = (wall_ms - due_ms) / 1000 - (allowed or math.inf)
+        return round(over, 3) if over > 0 else None
 
     @property
     def priority(self) -> int:

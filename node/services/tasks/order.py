@@ -18,6 +18,7 @@ VALUES: dict[str, Value] = {
     "updated": lambda task: task["updated_at"],
     "next": lambda task: task["next_run_at"],
     "records": lambda task: task["run"] and task["run"]["records"]["written"],
+    "lag": lambda task: task.get("lag_s"),
     "progress": _of_run("progress"),
     "rate": _of_run("rate"),
 }

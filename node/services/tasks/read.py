@@ -61,7 +61,8 @@ class TaskReads:
         return plain(self.reader(arguments["id"]).task())
 
     async def runs(self, arguments: dict[str, Any]) -> Any:
-        return plain(self.reader(arguments["id"]).runs())
+        reader = self.reader(arguments["id"])
+        return plain([reader.with_anomalies(run) for run in reader.runs()])
 
     async def shards(self, arguments: dict[str, Any]) -> Any:
         return plain(self.reader(arguments["id"]).shards(arguments.get("run")))

@@ -10,6 +10,8 @@ from node.schema import Limits, Retry
 
 
 class Thing:
+    start_by = float("inf")
+
     def __init__(self, tenant: str, priority: int = 5, units: int = 1, *, short: bool = False) -> None:
         self.tenant, self.priority, self.units, self.short = tenant, priority, units, short
         self.queued = self.first = False

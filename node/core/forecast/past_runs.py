@@ -1,0 +1,156 @@
+"""Learns from the runs of one task that have ended, and says which of them were unusual."""
+
+import datetime as dt
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from node.core.forecast.baseline import Baseline, Season
+from node.core.forecast.prediction import MovingAverage
+from node.schema import Anomaly, Band, TaskSpec
+from node.spec.effective import Effective
+from node.spec.schedule import next_instant, zone
+from node.spec.units import duration_text
+from state import merge
+from state.entries import RunFacts, TaskFacts
+from state.facts import RunFact
+
+RECENT = 60
+"""Runs that are judged when a node begins to learn, and whose anomalies are kept."""
+OLDEST = 2100
+"""Runs that a node learns from: a week of runs every five minutes."""
+GOOD = ("succeeded", "partial")
+MISSED = "deadline missed"
+
+
+class Figure(NamedTuple):
+    """Something that is measured of each run. `least`, `share`: see `Baseline`. `falls`: too little is unusual too."""
+
+    text: Callable[[float], str]
+    least: float
+    share: float
+    falls: bool = False
+
+
+FIGURES = {
+    "records": Figure("{:,.0f} records".format, 2, 0.18, falls=True),
+    "bytes": Figure("{:,.0f} bytes".format, 1024, 0.18, falls=True),
+    "duration": Figure(duration_text, 5, 0.5),
+    "errors": Figure("{:,.0f} failed attempts".format, 3, 1.0),
+    "dead_letters": Figure("{:,.0f} dead letters".format, 3, 0.5),
+}
+
+
+def figures_of(run: RunFacts, fact: RunFact) -> dict[str, float]:
+    found = {
+        "records": fact.totals.read,
+        "bytes": fact.totals.bytes,
+        "duration": (fact.finished_ms - fact.started_ms) / 1000,
+        "errors": sum(shard.attempt - 1 for shard in run.ended.values()),
+        "dead_letters": fact.totals.dead,
+    }
+    return {name: max(0, value) for name, value in found.items()}
+
+
+class PastRun(NamedTuple):
+    fact: RunFact
+    anomalies: list[Anomaly]
+
+
+class PastRuns:
+    """`recent`: by id, oldest first. `last_good`: the last run that delivered its records. `figures`: of that run."""
+
+    def __init__(self, effective: Effective) -> None:
+        self.effective = effective
+        self.recent: dict[str, PastRun] = {}
+        self.last_good: RunFact | None = None
+        self.figures: dict[str, float] = {}
+        self._baselines: dict[str, Baseline] = {}
+        self._milliseconds = MovingAverage()
+        self._seasonal = _has_seasons(effective.spec)
+        self._seen: set[str] = set()
+
+    def catch_up(self, facts: TaskFacts, desired: merge.Desired) -> None:
+        """Learn from the runs that have ended since the last call."""
+        if len(self._seen) == len(facts.runs):
+            return
+        kinds = {request.run: request.kind for request in desired.requests}
+        names = sorted(facts.runs.keys() - self._seen)
+        self._seen.update(names[:-OLDEST])
+        for age, name in reversed(list(enumerate(reversed(names[-OLDEST:])))):
+            fact = merge.run_fact(facts.runs[name].facts)
+            if fact is None or fact.state not in merge.TERMINAL:
+                continue
+            self._seen.add(name)
+            found = self._learn(facts.runs[name], fact, kinds.get(name), judge=age < RECENT)
+            self.recent[name] = PastRun(fact, found)
+            if len(self.recent) > RECENT:
+                del self.recent[next(iter(self.recent))]
+
+    def _learn(self, run: RunFacts, fact: RunFact, kind: str | None, *, judge: bool) -> list[Anomaly]:
+        if fact.state not in GOOD or kind == "letters" or fact.generation != self.effective.generation:
+            return []
+        spec, first = self.effective.spec, self.last_good is None
+        self.last_good, self.figures = fact, figures_of(run, fact)
+        found = [] if first else list(_new_fields(fact))
+        # A retry does only a part of the work. The first incremental run reads all that was there before.
+        if kind != "retry" and not (first and spec.mode == "incremental"):
+            self._milliseconds.add(self.figures["duration"] * 1000)
+            found += self._compared(self._season(fact.scheduled_ms), judge=judge)
+        return [*_out_of_bounds(spec, fact), *(found if spec.expect.anomalies else ())]
+
+    def _compared(self, season: Season, *, judge: bool) -> list[Anomaly]:
+        found = {}
+        for name, figure in FIGURES.items():
+            if name not in self._baselines:
+                self._baselines[name] = Baseline(least=figure.least, share=figure.share)
+            baseline, value = self._baselines[name], self.figures[name]
+            if not judge:
+                baseline.remember(season, value)
+            elif (usual := baseline.add(season, value)) is not None and (value > usual or figure.falls):
+                cause = f"{name.replace('_', ' ')} {'above' if value > usual else 'below'} normal"
+                found[name] = Anomaly(cause, f"{figure.text(value)} instead of about {figure.text(usual)}")
+        if "records" in found:
+            found.pop("bytes", None)  # the same news
+        return list(found.values())
+
+    def _season(self, ms: int) -> Season:
+        if not self._seasonal:
+            return ()
+        local = dt.datetime.fromtimestamp(ms / 1000, zone(self.effective.spec.timezone))
+        return local.hour, local.weekday()
+
+    @property
+    def learning(self) -> bool:
+        return not self._baselines or self._baselines["records"].learning
+
+    def records(self, due_ms: int) -> Band | None:
+        """How many records a run will read that is due then."""
+        return self._baselines["records"].predict(self._season(due_ms)) if self._baselines else None
+
+    def seconds(self) -> Band | None:
+        """How long the next run will take."""
+        ms = self._milliseconds.predict()
+        return None if ms is None else Band(ms.low / 1000, ms.expected / 1000, ms.high / 1000)
+
+
+def _has_seasons(spec: TaskSpec) -> bool:
+    """Whether it runs at most once a minute and at least once a week."""
+    if spec.schedule is None:
+        return False
+    first = next_instant(spec.schedule, "UTC", dt.datetime(2001, 1, 1, tzinfo=dt.UTC))
+    return (
+        dt.timedelta(minutes=1) <= next_instant(spec.schedule, "UTC", first) - first <= dt.timedelta(days=7)
+    )
+
+
+def _new_fields(fact: RunFact) -> Iterator[Anomaly]:
+    for stream, names in fact.totals.fields.items():
+        yield Anomaly("new fields", f"{stream or 'the source'} has new fields: {', '.join(names[:10])}")
+
+
+def _out_of_bounds(spec: TaskSpec, fact: RunFact) -> Iterator[Anomaly]:
+    most, deadline = spec.expect.max_records, spec.expect.deadline
+    if most is not None and fact.totals.read > most:
+        yield Anomaly("too many records", f"{fact.totals.read:,} records, but expect.max_records is {most:,}")
+    if deadline is not None and (over := (fact.finished_ms - fact.scheduled_ms) / 1000 - deadline) > 0:
+        yield Anomaly(MISSED, f"ended {duration_text(over)} after its deadline")

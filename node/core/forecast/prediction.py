@@ -1,0 +1,53 @@
+"""Predicts the next value of a series, with a band that holds 80 % of the values.
+
+The band comes from the errors of earlier predictions, so it assumes no distribution. Errors are on a log scale.
+"""
+
+import math
+from collections.abc import Sequence
+from statistics import quantiles
+
+from node.schema import Band
+
+ERRORS = 56
+"""Errors that are remembered. More make the band steadier, and slower to follow a change."""
+LEAST_ERRORS = 2
+WEIGHT = 0.2
+"""Of the newest value in the moving average."""
+
+
+def unscaled(scaled: float) -> float:
+    return max(0.0, math.expm1(min(scaled, 50.0)))
+
+
+def band(scaled: float, errors: Sequence[float]) -> Band | None:
+    """Around a prediction on the log scale. None if too few errors are known."""
+    if len(errors) < LEAST_ERRORS:
+        return None
+    low, *_, high = quantiles(errors, n=10)
+    return Band(*(round(unscaled(scaled + error)) for error in (min(0, low), 0, max(0, high))))
+
+
+class MovingAverage:
+    def __init__(self) -> None:
+        self._mean: float | None = None
+        self._errors: list[float] = []
+
+    def add(self, value: float) -> None:
+        scaled = math.log1p(value)
+        if self._mean is None:
+            self._mean = scaled
+        else:
+            self._errors = [*self._errors, scaled - self._mean][-ERRORS:]
+            self._mean += WEIGHT * (scaled - self._mean)
+
+    def predict(self) -> Band | None:
+        return None if self._mean is None else band(self._mean, self._errors)
+
+
+def seconds_left(whole: float, *, elapsed: float, progress: float | None, by_rate: float | None) -> float:
+    """Blend the predicted duration with the run's own rate. The further the run is, the more its rate counts."""
+    left = whole - elapsed
+    if by_rate is None or not progress:
+        return max(0.0, left)
+    return by_rate if left <= 0 else (1 - progress) * left + progress * by_rate

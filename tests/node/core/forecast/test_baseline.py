@@ -1,0 +1,128 @@
+"""What is found and how often the alarm is false, on real volumes and on made-up series. `pytest -s` prints the figures."""
+
+import datetime as dt
+import pickle
+import random
+import zipfile
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from statistics import mean
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from pyarrow import csv
+
+from node.core.forecast.baseline import Baseline
+from node.core.forecast.past_runs import FIGURES
+from node.core.forecast.prediction import MovingAverage
+from tests.scenarios import flights
+
+DAYS = [dt.date(2013, 1, 1) + dt.timedelta(day) for day in range(365)]
+HOLIDAYS = [(5, 24, 27), (7, 3, 7), (8, 30, 31), (9, 1, 3), (11, 27, 30), (12, 1, 1), (12, 20, 31)]
+"""Month, first and last day. Volumes really fell then, so an alarm is not false."""
+FOUND = {0: 100, 0.5: 100, 0.7: 99, 0.8: 41, 1.3: 97, 2: 100}
+"""A day's volume times this -> the percentage that must be found."""
+
+
+def volume() -> Baseline:
+    return Baseline(least=FIGURES["records"].least, share=FIGURES["records"].share)
+
+
+@pytest.fixture(scope="module")
+def table() -> Any:
+    with zipfile.ZipFile(flights.SOURCE) as packed, packed.open("flights.csv") as file:
+        return csv.read_csv(file)
+
+
+def streams(table: Any) -> list[list[int]]:
+    """Flights a day of the larger airlines and airports."""
+    counts: dict[str, Counter[tuple[int, int]]] = defaultdict(Counter)
+    for field in ("origin", "carrier", "dest"):
+        for row in table.group_by([field, "month", "day"]).aggregate([([], "count_all")]).to_pylist():
+            counts[f"{field} {row[field]}"][row["month"], row["day"]] = row["count_all"]
+    return [[each[day.month, day.day] for day in DAYS] for each in counts.values() if each.total() > 365 * 20]
+
+
+@flights.present
+def test_losses_and_doubles_are_found_in_real_volumes(table: Any) -> None:
+    false, inside, found = [], [], defaultdict(list)
+    for values in streams(table):
+        baseline = volume()
+        for day, value in zip(DAYS, values, strict=True):
+            season, learned = (6, day.weekday()), day >= DAYS[42]
+            if learned and (band := baseline.predict(season)):
+                inside.append(band.low <= value <= band.high)
+            before = pickle.dumps(baseline)
+            alarm = baseline.add(season, value) is not None
+            if learned and not any(day.month == month and a <= day.day <= b for month, a, b in HOLIDAYS):
+                false.append(alarm)
+                for factor in FOUND:
+                    copy = pickle.loads(before)
+                    found[factor].append(copy.add(season, round(value * factor)) is not None)
+    shares = {factor: round(100 * mean(hits), 1) for factor, hits in found.items()}
+    print(f"false alarms a month {30 * mean(false):.2f}, found {shares}, in the band {mean(inside):.1%}")
+    assert 30 * mean(false) <= 0.25
+    assert all(round(shares[factor]) >= least for factor, least in FOUND.items())
+    assert 0.75 <= mean(inside) <= 0.85
+
+
+@flights.present
+def test_the_band_holds_four_of_five_real_durations(table: Any) -> None:
+    """Each daily flight is a recurring job, and its air time is the duration."""
+    ordered = table.drop_null().sort_by("time_hour")
+    jobs = ordered.group_by(["carrier", "flight", "origin", "dest"], use_threads=False).aggregate(
+        [("air_time", "list")]
+    )
+    inside = []
+    for minutes in jobs["air_time_list"].to_pylist():
+        average = MovingAverage()
+        for value in minutes if len(minutes) >= 250 else ():
+            if band := average.predict():
+                inside.append(band.low <= value * 60_000 <= band.high)
+            average.add(value * 60_000)
+    print(f"{len(inside):,} durations, in the band {mean(inside):.1%}")
+    assert 0.75 <= mean(inside) <= 0.85
+
+
+def alarms(values: Iterable[float], *, every: int = 24) -> list[int]:
+    """The runs that are unusual. `every`: hours between two runs."""
+    baseline = volume()
+    return [
+        n for n, v in enumerate(values) if baseline.add((n * every % 24, n * every // 24 % 7), v) is not None
+    ]
+
+
+def test_nights_and_weekends_are_normal_after_two_weeks() -> None:
+    rng = random.Random(1)
+    values = [
+        (900 if 8 <= n % 24 < 18 and n // 24 % 7 < 5 else 100) * rng.uniform(0.95, 1.05) for n in range(1000)
+    ]
+    values[4 * 168 + 12] = 100  # a Monday noon as quiet as a night
+    assert [n for n in alarms(values, every=1) if n >= 2 * 168] == [4 * 168 + 12]
+
+
+def test_growth_is_normal() -> None:
+    assert alarms(1000 * 1.01**day for day in range(200)) == []
+
+
+def test_a_new_level_is_normal_after_five_runs() -> None:
+    assert alarms([1000] * 60 + [300] * 100) == [60, 61, 62, 63, 64]
+
+
+def test_a_weekday_that_changes_for_good_becomes_normal() -> None:
+    assert alarms(300 if day >= 70 and day % 7 == 0 else 1000 for day in range(200)) == [70, 77, 84, 91, 98]
+
+
+def test_frequent_bursts_are_normal() -> None:
+    assert [n for n in alarms(50 * (day % 4 == 0) for day in range(300)) if n > 60] == []
+
+
+@given(st.lists(st.integers(0, 700) | st.integers(1300, 10**15), min_size=1, max_size=4))
+def test_an_unusual_value_does_not_move_what_is_expected(incident: list[int]) -> None:
+    baseline = volume()
+    for _ in range(20):
+        baseline.add((), 1000)
+    assert [baseline.add((), value) for value in incident] == pytest.approx([1000] * len(incident))
+    assert baseline.add((), 1000) is None

@@ -1,0 +1,86 @@
+"""A scheduled task on a desk: what its runs predict, which are unusual, and which goes first."""
+
+from typing import Any
+
+import pytest
+
+from node.core.protocol.jobs import Counts
+from node.core.task_view import TaskReader
+from node.schema import Band
+from sharding.ids import parse
+from tests.node.core.desk import Desk, spec
+
+
+class Feed:
+    """Fifteen runs have read 1000 records in 2 seconds each."""
+
+    def __init__(self, **fields: Any) -> None:
+        self.desk = Desk()
+        self.desk.join()
+        (self.id,) = self.desk.submit(spec(schedule="every 30s", **fields), name="feed")
+        for _ in range(15):
+            self.run(Counts(1000, 1000))
+
+    def begin(self, seconds: float) -> None:
+        while not self.desk.jobs:
+            self.desk.step(1, pace=1)
+        self.desk.step(seconds, pace=1)
+
+    def run(self, counts: Counts, seconds: float = 2) -> list[str]:
+        self.begin(seconds)
+        self.desk.end(*self.desk.jobs.values(), counts=counts)  # type: ignore[arg-type]  # there is one job
+        run = self.reader().task().run
+        assert run is not None
+        return [f"{anomaly.cause}: {anomaly.text}" for anomaly in run.anomalies]
+
+    def reader(self) -> TaskReader:
+        task = parse(self.id)
+        assert task is not None
+        return TaskReader(self.desk.core, task, self.desk.wall)
+
+
+@pytest.mark.parametrize(
+    ("counts", "seconds", "found"),
+    [
+        (Counts(950, 950), 1, []),
+        (Counts(400, 400), 2, ["records below normal: 400 records instead of about 1,000 records"]),
+        (Counts(1000, 1000), 20, ["duration above normal: 20 s instead of about 2 s"]),
+        (Counts(1000, 1000, bytes=9000), 2, ["bytes above normal: 9,000 bytes instead of about 0 bytes"]),
+        (Counts(1000, 1000, fields={"orders": ["tax"]}), 2, ["new fields: orders has new fields: tax"]),
+    ],
+)
+def test_a_run_is_compared_with_those_before(counts: Counts, seconds: float, found: list[str]) -> None:
+    assert Feed().run(counts, seconds) == found
+
+
+def test_fixed_bounds_hold_without_comparing() -> None:
+    feed = Feed(expect={"anomalies": False, "max_records": 2000, "deadline": 10})
+    assert [text.split(":")[0] for text in feed.run(Counts(3000, 3000), 15)] == [
+        "too many records",
+        "deadline missed",
+    ]
+
+
+def test_a_run_has_a_predicted_end_and_then_is_late() -> None:
+    feed = Feed()
+    feed.begin(1)
+    task = feed.reader().task()
+    assert task.forecast is not None
+    assert (task.forecast.records, task.forecast.ends_in) == (Band(1000, 1000, 1000), Band(1, 1, 1))
+    assert (task.run and task.run.eta_s, task.lag_s, task.late_s) == (1, 31, None)
+    feed.desk.step(100, pace=1)
+    assert feed.reader().task().late_s
+
+
+def test_the_task_that_must_start_first_goes_first() -> None:
+    """The feed has the later deadline, but is known to take 2 seconds."""
+    feed = Feed(expect={"deadline": 21})
+    desk = feed.desk
+    desk.core.executor.pause(paused=True)
+    (relaxed,) = desk.submit(spec(expect={"records": 0}))
+    (urgent,) = desk.submit(spec(schedule="every 30s", expect={"deadline": 20}))
+    desk.step(35, pace=1)
+    desk.started.clear()
+    desk.core.executor.pause(paused=False)
+    desk.step(3)
+    assert [job.key.task for job in desk.started] == [feed.id, urgent, relaxed]
