@@ -18,7 +18,7 @@ FUZZ_UPDATES ?= 1000000
 # Hundreds of processes start here: the code is compiled once, also where the environment says otherwise.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help demo test servers check docs sim sim-mutants chaos chaos-figures fuzz bench bench-peers fmt lock audit
+.PHONY: help demo test servers check docs sim sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page pictures fmt lock audit
 
 help:
 	@echo "make demo   start three nodes here, collect real input through them, kill one, compare the result"
@@ -26,6 +26,8 @@ help:
 	@echo "make servers  install servers that speak S3 and MongoDB, for the tests that need them"
 	@echo "make check  ruff, mypy, the import rules, the wheel in an empty environment"
 	@echo "make docs   write the generated parts of docs/ from the code"
+	@echo "make pictures  take the pictures of the web page for docs/"
+	@echo "make bench-page  how soon the web page is ready with a million tasks"
 	@echo "make sim    SEEDS=300 SEED=1 SECONDS=600 NODES=0 (0: 5 to 7): the simulator over the code that ships"
 	@echo "make sim-mutants  CAP=2000: plant each bug of the catalogue, and see the simulator find it"
 	@echo "make chaos  CHAOS_SECONDS=60: real nodes under load, killed, stopped, cut off, far apart, with full disks (needs root)"
@@ -69,6 +71,12 @@ check: $(VENV)/ready
 
 docs: $(VENV)/ready
 	$(BIN)/python -m tests.reference
+
+pictures: $(VENV)/ready
+	PICTURES=docs/pictures $(BIN)/python -m pytest -q tests/page/test_mesh.py
+
+bench-page: $(VENV)/ready
+	$(BIN)/python -m tests.page.bench
 
 sim: $(VENV)/ready
 	$(BIN)/python -m tests.sim.run --seed $(SEED) --seeds $(SEEDS) --nodes $(NODES) --seconds $(SECONDS) --processes $(WORKERS)

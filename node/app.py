@@ -50,6 +50,7 @@ from node.runtime.settings import MeshSettings
 from node.runtime.storage import Storage
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import ACCESS_FILE, AccessTokens
+from node.security.alert_log import ALERTS_FILE, AlertLog
 from node.security.audit_heads import HEADS_FILE, AuditHeads
 from node.security.data_keys import DataKeys
 from node.security.keyring import KeyRing
@@ -119,6 +120,7 @@ class App:
         registry, rules = Registry.installed(), NetworkRules(**msgspec.structs.asdict(config.network))
         roots = roots_of(config)
         self.access, audit_heads = _load_commons(data.path)
+        alert_log = AlertLog.load(data.path / ALERTS_FILE, time.time())
         revisions = Revisions.load(data.path / SETTINGS_FILE, time.time())
 
         secrets, storage = _open_data(config, salvage=self._salvage)
@@ -188,7 +190,7 @@ class App:
                 boot=boot,
                 ring=ring,
                 roster=roster,
-                commons=(revisions, self.access, audit_heads),
+                commons=(revisions, alert_log, self.access, audit_heads),
             ),
             self._membership_settings(),
             on_change=self._member_changed,
@@ -221,6 +223,7 @@ class App:
             access=self.access,
             audit_heads=audit_heads,
             rules=rules,
+            alert_log=alert_log,
             refused=self._refused,
             notices=self._notices,
             plugin_counts=runner.metrics,

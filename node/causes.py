@@ -1,8 +1,16 @@
 """Puts the errors of a task in words: one line for each cause, however many shards or records it hit."""
 
+import re
 from collections.abc import Iterable
 
 from node.schema import ErrorEntry
+
+VARIES = re.compile(r"'[^']*'|\"[^\"]*\"|(?<![:/])/[^\s/][^\s:;,]*|\d+(?:[.,]\d+)*")
+
+
+def common_part(error: str) -> str:
+    """The error without what differs between errors of one cause: quoted names, paths, numbers, and the remedy."""
+    return VARIES.sub("…", error).partition("; ")[0]
 
 
 def causes(errors: Iterable[ErrorEntry]) -> list[str]:

@@ -579,6 +579,18 @@ class Diagnosis(msgspec.Struct, kw_only=True):
     remedy: str = ""
 
 
+MOST_BEHIND = 10
+
+
+class TaskLag(msgspec.Struct, kw_only=True, order=True):
+    """One of the ten scheduled tasks that are latest, or else have the oldest data. See the fields of a task."""
+
+    late_s: float
+    lag_s: float
+    id: str
+    name: str
+
+
 class Cluster(msgspec.Struct, kw_only=True):
     """The mesh as the answering node sees it. `warnings`: the concerns of its health, as sentences."""
 
@@ -598,6 +610,7 @@ class Cluster(msgspec.Struct, kw_only=True):
 class MeshOverview(Cluster, kw_only=True):
     """The mesh now and before. `history`: records a second of all nodes, oldest first, every `history_step` seconds."""
 
+    behind: list[TaskLag] = []
     history: list[float]
     history_step: float
 

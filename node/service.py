@@ -30,6 +30,7 @@ from node.runtime.locks import Locks
 from node.runtime.settings import MeshSettings
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import AccessTokens
+from node.security.alert_log import AlertLog
 from node.security.audit_heads import AuditHeads
 from node.security.keyring import KeyRing
 from node.security.roster import Roster
@@ -82,6 +83,7 @@ class Host:
     access: AccessTokens
     audit_heads: AuditHeads
     rules: NetworkRules
+    alert_log: AlertLog
     refused: Callable[[], int]
     """How many connections and messages of strangers were refused."""
     notices: Callable[[], Iterable[str]]

@@ -119,7 +119,9 @@ def _task_facts(task: Task, snapshot: Snapshot) -> Panel:
     table.add_row("state", state(row.state))
     table.add_row("progress", bar(row.progress, 40))
     table.add_row("records", f"{row.records}   {row.rate}   eta {row.eta}")
-    table.add_row("kind", plain(f"{row.mode}   priority {row.priority}   tenant {task.tenant}"))
-    table.add_row("steward", plain(row.steward))
+    table.add_row("expected", view.expected(task))
+    table.add_row(
+        "kind", plain(f"{row.mode}   priority {row.priority}   tenant {task.tenant}   steward {row.steward}")
+    )
     table.add_row("note", plain(row.note or "-"))
     return Panel(table, title=plain(f"{row.name}  {task.id}"), title_align="left", height=8)

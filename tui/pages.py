@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
+from node.client.alerts import AlertStatus
 from node.client.client import Client
 from node.schema import Diagnosis, Failures, Run
 
@@ -51,6 +52,11 @@ async def _doctor(client: Client, _: str) -> list[str]:
     ]
 
 
+async def _alerts(client: Client, _: str) -> list[str]:
+    found = await client.request("GET", "/v1/alerts", list[AlertStatus])
+    return [f"{each.id}  {'silenced' if each.silenced else each.state:<8}  {each.summary}" for each in found]
+
+
 Page = Callable[[Client, str], Awaitable[list[str]]]
 OF_TASK: dict[str, Page] = {"why": _why, "errors": _errors, "log": _log, "spec": _spec}
-OF_MESH: dict[str, Page] = {"failures": _failures, "doctor": _doctor}
+OF_MESH: dict[str, Page] = {"failures": _failures, "doctor": _doctor, "alerts": _alerts}

@@ -286,8 +286,22 @@ def task_row(task: Task, names: dict[str, str]) -> TaskRow:
         rate=f"{number(run.rate)}/s" if run and run.rate is not None else "-",
         eta=duration(run.eta_s) if run and run.eta_s is not None else "-",
         steward=names.get(task.steward or "", task.steward or "-"),
-        note=task.reason or (run.error if run and run.error else "") or "",
+        note=_remark(task) or task.reason or (run.error if run and run.error else "") or "",
     )
+
+
+def _remark(task: Task) -> str:
+    if task.late_s:
+        return "; ".join(filter(None, (f"late by {duration(task.late_s)}", task.reason)))
+    return "; ".join(anomaly.text for anomaly in task.run.anomalies) if task.run else ""
+
+
+def expected(task: Task) -> str:
+    if task.forecast is None:
+        return "-"
+    records, seconds = task.forecast.records, task.forecast.seconds
+    took = f"{duration(seconds.low)} to {duration(seconds.high)}"
+    return f"{number(records.low)} to {number(records.high)} records in {took}"
 
 
 def shards(snapshot: Snapshot) -> list[ShardRow]:

@@ -64,6 +64,20 @@ GROUPS = {
         },
     ),
     "plugins": (None, {"": "plugins:list_plugins", "show": "plugins:show", "new": "package:new"}),
+    "alert": (
+        "See what is wrong, and decide who hears of it.",
+        {
+            "list": "alert:list_alerts",
+            "show": "alert:show",
+            "ack": "alert:acknowledge",
+            "silence": "alert:silence",
+            "silences": "alert:silences",
+            "unsilence": "alert:unsilence",
+            "send": "alert:send",
+            "resolve": "alert:resolve",
+            "test": "alert:try_receiver",
+        },
+    ),
     "bench": (
         "Measure the speed of a mesh.",
         {"tasks": "bench_tasks:tasks", "records": "bench_records:records"},

@@ -2,6 +2,7 @@
 
 from node.service import Service
 from node.services.access.service import Access
+from node.services.alerts.service import Alerts
 from node.services.audit.service import AuditService
 from node.services.backup.service import Backup
 from node.services.cache.service import CacheService
@@ -9,6 +10,7 @@ from node.services.cluster.service import Cluster
 from node.services.doctor.service import Doctor
 from node.services.enrollment.service import Enrollment
 from node.services.events.service import Events
+from node.services.history.service import HistoryService
 from node.services.locks.service import LockService
 from node.services.metrics.service import Metrics
 from node.services.page.service import Page
@@ -36,5 +38,7 @@ SERVICES: tuple[type[Service], ...] = (
     Backup,
     Doctor,
     Metrics,
+    HistoryService,
+    Alerts,
     Page,
 )

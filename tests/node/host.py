@@ -29,6 +29,7 @@ from node.runtime.settings import MeshSettings
 from node.runtime.storage import Storage
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import AccessTokens
+from node.security.alert_log import AlertLog
 from node.security.audit_heads import AuditHeads
 from node.security.commons import Commons, R
 from node.security.keyring import KeyRing
@@ -141,6 +142,7 @@ async def host_of(
                 access=AccessTokens(),
                 audit_heads=AuditHeads(),
                 rules=NetworkRules(),
+                alert_log=AlertLog(),
                 refused=lambda: 0,
                 notices=tuple,
                 plugin_counts=dict,

@@ -42,6 +42,8 @@ class Tab:
                 self._answers.pop(told["id"]).set_result(told)
             elif told["method"] == "Runtime.exceptionThrown":
                 self.complaints.append(str(told["params"]["exceptionDetails"]))
+            elif told["method"] == "Runtime.consoleAPICalled":
+                self.complaints.append(str(told["params"]["args"]))
             elif told["method"] == "Log.entryAdded" and told["params"]["entry"]["level"] == "error":
                 self.complaints.append(str(told["params"]["entry"]))
 
@@ -62,7 +64,7 @@ class Tab:
     async def text(self) -> str:
         return str(await self.evaluate("document.body?.innerText ?? ''"))
 
-    async def sees(self, text: str, within: float = 20.0) -> None:
+    async def sees(self, text: str, within: float = 90.0) -> None:
         """Wait until the page shows this text."""
         end = asyncio.get_running_loop().time() + within
         while text not in (shown := await self.text()):

@@ -13,7 +13,7 @@ ERRORS = 56
 """Errors that are remembered. More make the band steadier, and slower to follow a change."""
 LEAST_ERRORS = 2
 WEIGHT = 0.2
-"""Of the newest value in the moving average."""
+"""Of the newest value in the moving average. The first values count alike, because a first run is often slow."""
 
 
 def unscaled(scaled: float) -> float:
@@ -39,7 +39,7 @@ class MovingAverage:
             self._mean = scaled
         else:
             self._errors = [*self._errors, scaled - self._mean][-ERRORS:]
-            self._mean += WEIGHT * (scaled - self._mean)
+            self._mean += max(WEIGHT, 1 / (len(self._errors) + 1)) * (scaled - self._mean)
 
     def predict(self) -> Band | None:
         return None if self._mean is None else band(self._mean, self._errors)

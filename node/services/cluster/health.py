@@ -7,6 +7,7 @@ from typing import Any
 from gossip.identity import NodeId
 from gossip.member import State
 from gossip.versions import spoken
+from node.causes import common_part
 from node.clock import wall_ms
 from node.core.task_view import instant
 from node.schema import Concern, HealthState, MeshHealth
@@ -31,7 +32,7 @@ class HealthReport:
 
     def health(self, answers: Mapping[NodeId, Any]) -> MeshHealth:
         """`answers`: the status of each node that was asked; None if it did not answer."""
-        concerns = [*self._own(), *self._members(answers), *self._mesh(answers)]
+        concerns = [*self._warnings(answers), *self.shared(answers)]
         self._date(concerns)
         state: HealthState = "good"
         if concerns:
@@ -51,10 +52,23 @@ class HealthReport:
             self._seen[concern.id] = first, now
             concern.since = instant(first)
 
-    def _own(self) -> Iterator[Concern]:
-        for service in self._host.services:
-            for warning in service.warnings():
-                yield Concern(id=warning, what=warning)
+    def own_warnings(self) -> list[str]:
+        return [warning for service in self._host.services for warning in service.warnings()]
+
+    def shared(self, answers: Mapping[NodeId, Any]) -> list[Concern]:
+        """The concerns that every node sees by itself."""
+        return [*self._members(answers), *self._mesh(answers)]
+
+    def _warnings(self, answers: Mapping[NodeId, Any]) -> Iterator[Concern]:
+        """Of the services of all nodes. If several nodes give one warning, it is told once."""
+        own, members = self.own_warnings(), self._core.ownership.members
+        yield from (Concern(id=warning, what=warning) for warning in own)
+        told = set(map(common_part, own))
+        for node, answer in answers.items():
+            for warning in (answer or {}).get("warnings", ()):
+                if (cause := common_part(warning)) not in told and node in members:
+                    told.add(cause)
+                    yield Concern(id=cause, what=f"node {members[node].meta.name}: {warning}")
 
     def _members(self, answers: Mapping[NodeId, Any]) -> Iterator[Concern]:
         for node, member in sorted(self._core.ownership.members.items()):

@@ -141,6 +141,8 @@ class Nodes:
             "node-control": self._controlled,
             "node-drain": self._drained,
             "status": self.overview.status,
+            "copies": self.overview.copies,
+            "concerns": self.overview.concerns,
             "history": self.overview.history,
         }
 

@@ -15,7 +15,7 @@ from gossip.member import State
 from node.clock import wall_ms
 from node.core.task_view import instant
 from node.problems import refuse
-from node.schema import Cluster, Drain, MeshOverview, Node
+from node.schema import MOST_BEHIND, Cluster, Drain, MeshOverview, Node, TaskLag
 from node.service import Host
 from node.services.cluster.health import HealthReport, sentence
 from node.services.cluster.warnings import told
@@ -48,7 +48,17 @@ class Overview:
             "load": self.load(),
             "drain": self._drain(),
             "short": told(self.core.copies.short()),
+            "warnings": self.report.own_warnings(),
         }
+
+    async def copies(self, _: dict[str, Any]) -> Any:
+        """The part of the status that needs no count of tasks."""
+        return {"short": told(self.core.copies.short())}
+
+    async def concerns(self, _: dict[str, Any]) -> Any:
+        """For alerts: what is wrong with members and copies."""
+        answers = await self._host.rpc.call_all(self.core.ownership.live(), "copies", {})
+        return msgspec.to_builtins(self.report.shared({node: part for node, part in answers.items() if part}))
 
     def load(self) -> dict[str, float]:
         tasks, records = self._rates()
@@ -96,6 +106,12 @@ class Overview:
         newest_first = zip_longest(*(reversed(part) for part in parts.values() if part), fillvalue=0.0)
         history = [round(sum(each), 1) for each in newest_first][::-1]
         return MeshOverview(**cluster, history=history, history_step=HISTORY_STEP)
+
+    async def behind(self, tenant: str | None) -> list[TaskLag]:
+        """Each node notes its own when it looks for alerts."""
+        parts = await self._host.rpc.call_all(self.core.ownership.live(), "behind", {"tenant": tenant})
+        found = msgspec.convert([task for part in parts.values() for task in part or ()], list[TaskLag])
+        return sorted(found, reverse=True)[:MOST_BEHIND]
 
     async def _cluster(self) -> dict[str, Any]:
         """The fields of a `Cluster`."""

@@ -2,6 +2,8 @@
 this node. /healthz and /readyz: probes.
 """
 
+import asyncio
+
 from aiohttp import web
 
 from node.api.request import DrainBody, Nothing, check_parameters, read_table
@@ -20,7 +22,10 @@ async def cluster(request: web.Request) -> web.Response:
 
 async def overview(request: web.Request) -> web.Response:
     check_parameters(request)
-    return json_answer(await part(request, Nodes).overview.overview())
+    view = part(request, Nodes).overview
+    found, behind = await asyncio.gather(view.overview(), view.behind(None))
+    found.behind = behind
+    return json_answer(found)
 
 
 async def health(request: web.Request) -> web.Response:
@@ -47,7 +52,7 @@ CLUSTER_ROUTES = (
         path="/v1/overview",
         handler=overview,
         name="read_overview",
-        about="The same, and the records a second of the last ten minutes.",
+        about="The same, the records a second of the last ten minutes, and the tasks that are furthest behind.",
         tag="mesh",
         role="viewer",
         answers={200: MeshOverview},

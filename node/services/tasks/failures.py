@@ -1,15 +1,13 @@
 """Why tasks failed, over the whole mesh: one group for each cause."""
 
 import asyncio
-import re
 
+from node.causes import common_part
 from node.schema import FailureGroup, Failures, Task
 from node.services.tasks.router import Query, TaskRouter
 
 MOST = 1000
 """Tasks that are looked at, those that changed last."""
-VARIES = re.compile(r"'[^']*'|\"[^\"]*\"|\d+")
-"""What differs between errors of one cause: names, places and numbers."""
 
 
 class FailureReport:
@@ -25,7 +23,7 @@ class FailureReport:
         )
         groups: dict[str, list[Task]] = {}
         for task in (task for page in pages for task in page.items):
-            groups.setdefault(VARIES.sub("…", _cause(task)), []).append(task)
+            groups.setdefault(common_part(_cause(task)), []).append(task)
         ranked = sorted(groups.items(), key=lambda group: len(group[1]), reverse=True)
         return Failures(
             groups=[_group(*each) for each in ranked], more=any(page.next or page.unsorted for page in pages)

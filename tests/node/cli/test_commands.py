@@ -3,6 +3,7 @@
 import io
 import json
 import re
+import shlex
 import subprocess
 import sys
 from contextlib import closing
@@ -566,7 +567,9 @@ def test_every_command_explains_its_options_and_has_an_example(words: list[str],
     command = build(words)[words[0]] if len(words) == 1 else build(words)[words[0]][words[1]]
     options = command.assemble_argument_collection(parse_docstring=True)
     assert not [option.name for option in options if option.show and not option.parameter.help]
-    examples = [line.split(" > ")[0].split() for line in shown.splitlines() if line.startswith(" collect ")]
+    examples = [
+        shlex.split(line.split(" > ")[0]) for line in shown.splitlines() if line.startswith(" collect ")
+    ]
     assert examples
     for _, *argv in examples:
         assert argv[: len(words)] == words

@@ -1,6 +1,6 @@
 // Things the user does: ask first where it cannot be undone, say what became of it, and show the new state.
 
-import { Problem, post, taskPath } from './api.js';
+import { Problem, amend, post, taskPath } from './api.js';
 import { h } from './dom.js';
 import { count } from './show.js';
 
@@ -15,7 +15,7 @@ export const say = (text, { bad = false, undo } = {}) => {
   if (undo) message.append(h('button', { onclick: () => { close(); attempt(undo.work); } }, undo.label));
   message.append(h('button.plain', { onclick: close, 'aria-label': 'Close this message' }, '×'));
   document.getElementById('messages').append(message);
-  setTimeout(close, bad ? 20000 : 8000);
+  setTimeout(close, undo ? 60000 : bad ? 20000 : 8000);
 };
 
 /** Do it, and tell if it fails. */
@@ -51,6 +51,33 @@ export const confirmed = (question, yes) =>
     document.body.append(dialog);
     dialog.showModal();
   });
+
+/** `fields`: [name, label, value]. Gives name -> text for the fields that are filled in, or null if the user says no. */
+export const asked = (question, yes, fields) =>
+  new Promise((resolve) => {
+    const answer = (value) => { dialog.close(); dialog.remove(); resolve(value); };
+    const onsubmit = (event) => {
+      event.preventDefault();
+      answer(Object.fromEntries([...new FormData(event.target)].filter(([, text]) => text)));
+    };
+    const dialog = h('dialog', null, h('form', { onsubmit }, h('p', null, question),
+      fields.map(([name, label, value]) => h('label', null, label, h('input', { name, value }))),
+      h('div.actions', null, h('button', { type: 'button', onclick: () => answer(null) }, 'No'), h('button.primary', null, yes))));
+    dialog.addEventListener('cancel', () => answer(null));
+    document.body.append(dialog);
+    dialog.showModal();
+  });
+
+/** Ask for a rate, and give it to each of these tasks. */
+export const slowDown = async (tasks) => {
+  const before = (task) => task.spec.limits?.rate ?? null;
+  const given = await asked(`Limit ${count(tasks.length, 'task')}. Running shards follow at once.`, 'Set the rate',
+    [['rate', 'Rate, such as 50/s or 600/m. Leave it empty for no limit.', `${before(tasks[0]) ?? 100}/s`]]);
+  if (!given) return;
+  const limit = (rate) => Promise.all(tasks.map((task) => amend(task.id, { limits: { rate: rate(task) } })));
+  await limit(() => Number(given.rate) || (given.rate ?? null));
+  say(`${count(tasks.length, 'task')} set to ${given.rate ?? 'no limit'}.`, { undo: { label: 'Undo the rate', work: () => limit(before) } });
+};
 
 const DONE = { run: 'started', pause: 'paused', resume: 'resumed', retry: 'retried', cancel: 'cancelled' };
 const BACK = { pause: 'resume', resume: 'pause' };

@@ -32,6 +32,7 @@ export const get = (path, query = {}) => {
   return ask('GET', given.length ? `${path}?${new URLSearchParams(given)}` : path);
 };
 export const post = (path, body = {}) => ask('POST', path, JSON.stringify(body));
+export const amend = (id, changes) => ask('PATCH', taskPath(id), JSON.stringify(changes));
 /** A task as text: JSON if it begins like that, otherwise TOML. */
 export const postText = (path, text) =>
   ask('POST', path, text, text.trimStart().startsWith('{') ? JSON_TYPE : 'application/toml');

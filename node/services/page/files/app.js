@@ -1,8 +1,10 @@
 // Chooses the view by the address, and keeps it up to date.
 
 import { attempt, onChange } from './act.js';
+import { alerts } from './alerts.js';
 import { Problem, get, signIn, signOut } from './api.js';
 import { h, patch } from './dom.js';
+import { pressed } from './keys.js';
 import { newTask } from './new.js';
 import { nodes } from './nodes.js';
 import { overview } from './overview.js';
@@ -10,7 +12,7 @@ import { duration } from './show.js';
 import { task } from './task.js';
 import { tasks } from './tasks.js';
 
-const PAGES = [['', 'Overview', overview], ['tasks', 'Tasks', tasks], ['nodes', 'Nodes', nodes], ['new', 'New task', newTask]];
+const PAGES = [['', 'Overview', overview], ['tasks', 'Tasks', tasks], ['nodes', 'Nodes', nodes], ['alerts', 'Alerts', alerts], ['new', 'New task', newTask]];
 const EVERY = 2000;
 const SHARE = 20; // a slow answer is asked for less often, so that looking costs a node little
 
@@ -54,7 +56,7 @@ const refresh = async () => {
   patch(top, header(now.page, signedIn));
   patch(main, content);
   main.removeAttribute('aria-busy');
-  if (signedIn) timer = setTimeout(refreshIfSeen, Math.max(EVERY, SHARE * (performance.now() - began)));
+  if (signedIn) timer = setTimeout(refreshIfSeen, Math.min(3 * EVERY, Math.max(EVERY, SHARE * (performance.now() - began))));
 };
 
 const refreshIfSeen = () => {
@@ -107,7 +109,7 @@ const begin = async () => {
   return enterWith(`Code ${code}`, 'This link was used, or is too old. Run `collect open` again.');
 };
 
-addEventListener('hashchange', async () => {
+addEventListener('hashchange', async ({ oldURL, newURL }) => {
   if (location.hash.startsWith('#code=')) {
     await begin();
     return;
@@ -116,17 +118,10 @@ addEventListener('hashchange', async () => {
   main.setAttribute('aria-busy', 'true');
   await refresh();
   main.focus({ preventScroll: true });
-  scrollTo(0, 0);
+  if (oldURL.split('?')[0] !== newURL.split('?')[0] || route().query.has('cursor')) scrollTo(0, 0);
 });
 document.addEventListener('visibilitychange', refreshIfSeen);
-document.addEventListener('keydown', (event) => {
-  if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches('input, textarea, select')) return;
-  const page = PAGES[Number(event.key) - 1];
-  if (page) location.hash = `#/${page[0]}`;
-  if (event.key === '/') {
-    event.preventDefault();
-    document.querySelector('[type=search]')?.focus();
-  }
-});
+document.addEventListener('keydown', pressed);
+document.querySelector('.skip').onclick = (event) => { event.preventDefault(); main.focus(); };
 onChange(refresh);
 begin();

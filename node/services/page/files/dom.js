@@ -1,6 +1,6 @@
 // Builds elements, and changes what is shown into what should be. Text is always text: nothing here reads HTML.
 
-const HANDLERS = ['onclick', 'onchange', 'oninput', 'onsubmit', 'onkeydown'];
+const HANDLERS = ['onclick', 'onchange', 'oninput', 'onsubmit', 'onkeydown', 'onpointermove', 'onpointerleave'];
 
 const present = (children) =>
   children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false);

@@ -1,28 +1,34 @@
 // How the mesh is, what is broken and why, and what it does.
 
 import { button, control } from './act.js';
+import { headline } from './alerts.js';
 import { get } from './api.js';
 import { h } from './dom.js';
-import { bar, card, chart, lasting, number, prose, state, table, when } from './show.js';
+import { bar, card, count, duration, lasting, number, prose, state, table, when } from './show.js';
+import { throughput } from './throughput.js';
 
 const SHOWN = 5; // names in a group
 
-export const overview = async ({ mesh }) => {
-  const failures = await get('/v1/failures');
+export const overview = async ({ mesh, query }) => {
+  const [failures, alerts, chart] = await Promise.all([get('/v1/failures'), get('/v1/alerts'), throughput(mesh, query)]);
+  const firing = alerts.filter((alert) => alert.state === 'firing' && !['failed', 'health'].includes(alert.rule)); // those have cards of their own
   return [
     h('h1.hidden', null, 'Overview'),
-    health(mesh.health),
-    h('div.grid', null, card('Tasks', states(mesh.tasks)), card('Records a second', throughput(mesh))),
+    health(mesh.health, alerts.filter((alert) => alert.state === 'firing' && !alert.silenced).length),
+    h('div.grid', null, card('Tasks', states(mesh.tasks)), card(h('a', { href: '#/tasks?sort=-lag' }, 'Furthest behind'), behind(mesh.behind))),
     card('Why tasks failed', failures.groups.length
       ? failures.groups.map(group)
       : h('p.quiet', null, 'Nothing has failed.'),
     failures.more && h('p.quiet', null, 'There are too many tasks to look at all. ', h('a', { href: '#/tasks?state=failed' }, 'Search them'))),
+    firing.length > 0 && card(h('a', { href: '#/alerts' }, 'Other alerts'), firing.slice(0, SHOWN).map(headline)),
+    chart,
     card('Nodes', members(mesh.nodes)),
   ];
 };
 
-const health = ({ state: how, summary, concerns }) =>
+const health = ({ state: how, summary, concerns }, open) =>
   h('section.verdict', { 'data-state': how }, h('h2', null, summary[0].toUpperCase() + summary.slice(1)),
+    open > 0 && h('p', null, h('a.error', { href: '#/alerts' }, `${count(open, 'alert')} to look at`)),
     concerns.map((concern) => h('div.concern', { 'data-key': concern.id },
       h('p', null, h('strong', null, prose(concern.what)), ' ', h('span.quiet', null, 'for ', lasting(concern.since))),
       concern.effect && h('p', null, prose(concern.effect)),
@@ -36,10 +42,10 @@ const states = (tasks) => {
     : h('p', null, 'There are no tasks yet. ', h('a', { href: '#/new' }, 'Make the first one'));
 };
 
-const throughput = (mesh) => [
-  h('p.big', null, number(mesh.records_per_s)),
-  mesh.history.length > 1 && chart(mesh.history, mesh.history_step),
-];
+const behind = (tasks) => table([['Task'], ['Late by', 'number'], ['Age of its data', 'number']],
+  tasks.slice(0, SHOWN).map(({ id, name, lag_s: lag, late_s: late }) => ({
+    key: id, cells: [h('a', { href: `#/tasks/${id}` }, name), late ? h('span.error', null, duration(late)) : '–', duration(lag)],
+  })), 'No scheduled task has run yet.');
 
 const group = ({ cause, last_at: last, tasks }) => {
   const ids = Object.keys(tasks);

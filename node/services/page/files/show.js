@@ -1,19 +1,21 @@
 // How values look: numbers, times, states, bars. Small parts that several views share.
 
-import { h, svg } from './dom.js';
+import { h } from './dom.js';
 
 const compact = new Intl.NumberFormat('en', { notation: 'compact', maximumFractionDigits: 1 });
+const short = new Intl.NumberFormat('en', { notation: 'compact', maximumSignificantDigits: 3 });
 const whole = new Intl.NumberFormat('en', { maximumFractionDigits: 0 });
 
 export const number = (value) =>
   value === null || value === undefined ? '–' : (Math.abs(value) >= 1e6 ? compact : whole).format(value);
+export const amount = (value) => short.format(value);
 export const percent = (share) => `${Math.floor(share * 100)} %`;
 export const count = (value, word) => `${number(value)} ${word}${value === 1 ? '' : 's'}`;
 
 export const duration = (seconds) => {
   const units = [[86400, 'd'], [3600, 'h'], [60, 'min']];
   const found = units.find(([size]) => seconds >= size);
-  return found ? `${Math.floor(seconds / found[0])} ${found[1]}` : `${Math.max(0, Math.round(seconds))} s`;
+  return found ? `${Math.floor(seconds / found[0])} ${found[1]}` : `${Math.max(0, Number(seconds.toFixed(seconds < 1 ? 2 : 0)))} s`;
 };
 
 /** How long ago, or in how long; the exact time when you point at it. */
@@ -24,7 +26,7 @@ export const when = (instant) => {
 };
 export const lasting = (instant) => time(instant, duration(age(instant)));
 
-const age = (instant) => (Date.now() - new Date(instant)) / 1000;
+const age = (instant) => Math.round((Date.now() - new Date(instant)) / 1000);
 const time = (instant, text) => h('time', { datetime: instant, title: new Date(instant).toLocaleString() }, text);
 
 export const state = (word) => h('span.state', { 'data-state': word }, word);
@@ -51,16 +53,3 @@ export const table = (columns, rows, empty) =>
       h('tbody', null, rows.map(({ key, cells }) =>
         h('tr', { 'data-key': key }, cells.map((cell, at) => h('td', { class: columns[at][1] }, cell)))))))
     : h('p.quiet', null, empty);
-
-/** A line over time, as an area. */
-export const chart = (values, step) => {
-  const most = Math.max(1, ...values);
-  const width = 600, height = 96;
-  const points = values.map((value, at) =>
-    `${(at / Math.max(1, values.length - 1)) * width},${height - 2 - (value / most) * (height - 8)}`);
-  return h('figure.chart', null,
-    svg('svg', { viewBox: `0 0 ${width} ${height}`, preserveAspectRatio: 'none', role: 'img', 'aria-label': 'records a second' },
-      svg('polygon', { points: `0,${height} ${points.join(' ')} ${width},${height}` }),
-      svg('polyline', { points: points.join(' ') })),
-    h('figcaption', null, h('span', null, `${duration(values.length * step)} ago`), h('span', null, `highest ${number(most === 1 ? Math.max(0, ...values) : most)}/s`), h('span', null, 'now')));
-};

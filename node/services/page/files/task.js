@@ -1,11 +1,13 @@
 // One task: what it does and why, what failed, and its parts.
 
-import { button, control } from './act.js';
+import { attempt, button, control, say, slowDown } from './act.js';
 import { get, taskPath } from './api.js';
+import { bars } from './chart.js';
 import { h, svg } from './dom.js';
-import { bar, card, count, duration, facts, number, prose, state, table, when } from './show.js';
+import { amount, bar, card, count, duration, facts, number, prose, state, table, when } from './show.js';
 
 const LETTERS = 50;
+const RUNS = 60;
 const REASONS = 5;
 const OVER = ['succeeded', 'partial', 'failed', 'cancelled'];
 
@@ -22,20 +24,25 @@ export const task = async ({ ref, part, mesh }) => {
   ];
 };
 
-const buttons = ({ id, state: now }) => {
+const buttons = (about) => {
+  const { id, state: now } = about;
   const act = (action, label, kind) => button(label, () => control(action, [id]), { kind });
   if (OVER.includes(now)) return [now !== 'succeeded' && act('retry', 'Retry', 'primary'), act('run', 'Run again')];
   return [
     now === 'scheduled' && act('run', 'Run now', 'primary'),
     now === 'paused' ? act('resume', 'Resume', 'primary') : act('pause', 'Pause'),
+    button('Slow down', () => slowDown([about])),
     act('cancel', 'Cancel', 'danger'),
   ];
 };
 
 const summary = async (about, names) => {
-  const [why, coverage] = await Promise.all([get(taskPath(about.id, 'why')), get(taskPath(about.id, 'coverage'))]);
+  const [why, coverage, all] = await Promise.all(['why', 'coverage', 'runs'].map((part) => get(taskPath(about.id, part))));
+  const ended = all.filter((each) => each.finished_at).slice(-RUNS), idle = [...OVER, 'scheduled'].includes(about.state);
   const run = about.run;
   return [
+    about.late_s > 0 && h('p.notice', null, `This run should have ended ${duration(about.late_s)} ago.`),
+    run?.anomalies.map(({ text }) => h('p.notice', null, `The last run was unusual: ${text}.`)),
     why.reasons.length > 0 && card('Why', reasons(why.reasons.slice(0, REASONS)), why.reasons.length > REASONS &&
       h('details', null, h('summary', null, `${why.reasons.length - REASONS} more`), reasons(why.reasons.slice(REASONS)))),
     run && card(OVER.includes(run.state) ? 'Last run' : 'This run', bar(run.progress), facts([
@@ -44,11 +51,34 @@ const summary = async (about, names) => {
       ['per second', run.rate === null ? null : number(run.rate)], ['ready in', run.eta_s === null ? null : duration(run.eta_s)],
       ['began', run.started_at && when(run.started_at)], ['ended', run.finished_at && when(run.finished_at)],
     ])),
-    (coverage.wanted || coverage.covered.length > 0 || coverage.cursor !== null) && card('What is collected', covered(coverage)),
+    ended.length > 1 && card(`The last ${ended.length} runs`, past(ended, about.forecast), about.forecast && expected(about.forecast)),
+    (coverage.wanted || coverage.covered.length > 0 || coverage.cursor !== null) && card('What is collected', covered(coverage),
+      idle && coverage.gaps.length > 0 && h('div.actions', null, button('Collect the gaps', () => control('run', [about.id]), { kind: 'primary' }))),
     card('About', facts([
       ['id', about.id], ['mode', about.mode], ['priority', String(about.priority)], ['next run', about.next_run_at && when(about.next_run_at)],
+      ['age of its data', about.lag_s && duration(about.lag_s)], ['rate limit', about.spec.limits?.rate && `${amount(about.spec.limits.rate)}/s`],
       ['scheduled by', names[about.steward] ?? about.steward], ['created', when(about.created_at)],
     ])),
+  ];
+};
+
+const took = (run) => (new Date(run.finished_at) - new Date(run.started_at)) / 1000;
+const remarks = (run) => [run.error, ...run.anomalies.map(({ text }) => text)].filter(Boolean).join('; ');
+
+const past = (ended, forecast) => {
+  const items = (value) => ended.map((run) => ({
+    value: value(run),
+    state: run.anomalies.length ? 'unusual' : run.state,
+    title: `${new Date(run.started_at).toLocaleString()}: ${run.state}, ${count(run.records.read, 'record')} in ${duration(took(run))}. ${remarks(run)}`,
+  }));
+  return h('div.grid', null, bars('Records', items((run) => run.records.read), forecast?.records), bars('Seconds', items(took), forecast?.seconds));
+};
+
+const expected = ({ records, seconds, ends_in: end, learning }) => {
+  const band = (of, text) => of && [text(of.expected), h('p.quiet', null, `${text(of.low)} to ${text(of.high)}`)];
+  return [
+    facts([['expected records', band(records, number)], ['expected duration', band(seconds, duration)], ['expected end in', band(end, duration)]]),
+    learning && h('p.quiet', null, 'Still learning: unusual runs are marked after 14 runs.'),
   ];
 };
 
@@ -84,17 +114,38 @@ const errors = async (about) => {
       h('div.actions', null, button('Deliver all again', () => control('retry', [about.id], { dead_letters: true }))),
       letters.next && h('p.quiet', null, `The first ${LETTERS}. `, h('code', null, `collect errors ${about.id} --dead-letters`), ' prints all.'),
       letters.items.map((letter) => h('details', { 'data-key': letter.id }, h('summary', null, letter.reason),
-        h('pre', null, JSON.stringify(letter.record, null, 2))))),
+        correction(about, letter)))),
   ];
+};
+
+const correction = (about, { id, record }) => {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    try {
+      const letters = [{ id, record: JSON.parse(event.target.elements.record.value, exactly) }];
+      attempt(() => control('retry', [about.id], { letters }));
+    } catch (error) {
+      say(`The record cannot be sent: ${error.message}`, { bad: true });
+    }
+  };
+  return h('form', { onsubmit }, h('pre', null, JSON.stringify(record, null, 2)),
+    h('textarea', { name: 'record', rows: 4, 'aria-label': 'The corrected record, as JSON' }, JSON.stringify(record)),
+    h('button', null, 'Deliver the corrected record'));
+};
+
+/** The browser has rounded such a number, so it must not reach a sink. */
+const exactly = (_, value) => {
+  if (typeof value === 'number' && Math.abs(value) > Number.MAX_SAFE_INTEGER) throw new Error('a number is too long for the browser; use collect retry --file');
+  return value;
 };
 
 const runs = async (about) => {
   const found = await get(taskPath(about.id, 'runs'));
-  return card(null, table([['State'], ['Began'], ['Took', 'wide'], ['Written', 'number'], ['Set aside', 'number wide'], ['Error']],
+  return card(null, table([['State'], ['Began'], ['Took', 'wide'], ['Written', 'number'], ['Set aside', 'number wide'], ['Remarks']],
     found.reverse().map((run) => ({
       key: run.id,
-      cells: [state(run.state), when(run.started_at), run.finished_at ? duration((new Date(run.finished_at) - new Date(run.started_at)) / 1000) : '–',
-        number(run.records.written), number(run.records.dead), h('span.error', null, run.error)],
+      cells: [state(run.state), when(run.started_at), run.finished_at ? duration(took(run)) : '–',
+        number(run.records.written), number(run.records.dead), h('span.error', null, remarks(run))],
     })), 'It has not run yet.'));
 };
 

@@ -1,13 +1,13 @@
 // All tasks: found and sorted by the node, changed many at once.
 
-import { button, confirmed, control, say } from './act.js';
+import { button, confirmed, control, say, slowDown } from './act.js';
 import { get, post } from './api.js';
 import { h } from './dom.js';
-import { bar, count, number, state, when } from './show.js';
+import { bar, count, duration, number, state, when } from './show.js';
 
 const COLUMNS = [
   ['name', 'Task'], ['state', 'State'], ['progress', 'Progress', 'wide'], ['-records', 'Records', 'number'],
-  ['-rate', 'Per second', 'number wide'], ['next', 'Next run', 'wide'], ['-updated', 'Changed', 'wide'],
+  ['-rate', 'Per second', 'number wide'], ['-lag', 'Lag', 'number wide'], ['next', 'Next run', 'wide'], ['-updated', 'Changed', 'wide'],
 ];
 const ACTIONS = ['pause', 'resume', 'retry', 'cancel'];
 const LIMIT = 100;
@@ -15,7 +15,7 @@ const LIMIT = 100;
 const marked = new Set();
 
 export const tasks = async ({ mesh, query, refresh }) => {
-  const filter = { state: query.get('state'), name: query.get('name'), tenant: query.get('tenant') };
+  const filter = { state: query.get('state'), name: query.get('name'), tenant: query.get('tenant'), last_run: query.get('last_run') };
   const sort = query.get('sort') ?? '-updated';
   const page = await get('/v1/tasks', { ...filter, sort, limit: LIMIT, cursor: query.get('cursor') });
   const shown = new Set(page.items.map((task) => task.id));
@@ -43,6 +43,7 @@ const filters = (mesh, filter, go) =>
   h('div.filters', null,
     search('Name, such as feed-*', filter.name, (text) => go({ name: pattern(text) })),
     search('Tenant', filter.tenant, (text) => go({ tenant: text })),
+    h('button.chip', { 'aria-pressed': String(Boolean(filter.last_run)), onclick: () => go({ last_run: !filter.last_run && 'failed' }) }, 'last run failed'),
     h('div.chips', null, ['', ...Object.keys(mesh.tasks)].map((word) =>
       h('button.chip', { 'aria-pressed': String((filter.state ?? '') === word), onclick: () => go({ state: word }) },
         word ? state(word) : 'all', ' ', number(word ? mesh.tasks[word] : Object.values(mesh.tasks).reduce((a, b) => a + b, 0))))));
@@ -61,12 +62,14 @@ const actions = (page, filter, refresh) => {
     const given = Object.entries(filter).filter(([, value]) => value);
     const what = given.length ? 'all tasks that match' : 'ALL tasks of the mesh';
     if (!(await confirmed(`${action[0].toUpperCase()}${action.slice(1)} ${what}?`, action))) return undefined;
-    const { told } = await post(`/v1/tasks:${action}?${new URLSearchParams(given.length ? given : { all: true })}`);
-    return say(`${count(told, 'task')} changed.`);
+    const apply = async (verb, to, undo) => say(`${count((await post(`/v1/tasks:${verb}?${new URLSearchParams(to)}`)).told, 'task')} changed.`, { undo });
+    const resume = () => apply('resume', { ...Object.fromEntries(given), state: 'paused' });
+    return apply(action, given.length ? given : { all: true }, action === 'pause' && { label: 'Resume all that match', work: resume });
   };
   return h('div.actions', null,
     h('span', null, all ? (page.next ? 'All that match:' : `All ${number(page.items.length)}:`) : `${number(marked.size)} marked:`),
     ACTIONS.map((action) => button(action, () => act(action), { disabled: !page.items.length })),
+    !all && button('slow down', () => slowDown(page.items.filter(({ id }) => marked.has(id)))),
     !all && h('button.plain', { onclick: () => { marked.clear(); refresh(); } }, 'unmark'));
 };
 
@@ -96,10 +99,12 @@ const row = (task, box) => {
     h('td', null, box(`Mark ${task.name ?? task.id}`, [task.id])),
     h('td', null, h('a', { href: `#/tasks/${task.id}` }, task.name ?? task.id),
       task.tenant !== 'default' && h('span.quiet', null, ` ${task.tenant}`)),
-    h('td', null, state(task.state), task.reason && h('p.reason', { title: task.reason }, task.reason)),
+    h('td', null, state(task.state), ' ', task.late_s > 0 && state('late'), run?.anomalies.length > 0 && state('unusual'),
+      task.reason && h('p.reason', { title: task.reason }, task.reason)),
     h('td.wide', null, bar(run?.progress)),
     h('td.number', null, number(run?.records.written)),
     h('td.number.wide', null, task.state === 'running' ? number(run?.rate) : '–'),
+    h('td.number.wide', null, task.lag_s === null ? '–' : duration(task.lag_s)),
     h('td.wide', null, when(task.next_run_at)),
     h('td.wide', null, when(task.updated_at)));
 };

@@ -1,4 +1,4 @@
-"""What is found and how often the alarm is false, on real volumes and on made-up series. `pytest -s` prints the figures."""
+"""What is found and how often the alarm is false, on real and made-up volumes. `pytest -s` prints the figures."""
 
 import datetime as dt
 import pickle

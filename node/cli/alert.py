@@ -1,0 +1,218 @@
+"""The commands for alerts: list, raise, acknowledge and silence them, and test a receiver."""
+
+from datetime import datetime
+from typing import Annotated, Any, TypeVar
+from urllib.parse import quote
+
+import msgspec
+from cyclopts import Parameter
+
+from node.cli.failures import FAILED, OK, USAGE, Failure, clean
+from node.cli.output import emit, facts
+from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
+from node.client.alerts import AlertStatus, ReceiverTest, Severity, Silence
+
+T = TypeVar("T")
+
+Id = Annotated[str, Parameter(name="id", help="The alert; `collect alert list` shows the ids.")]
+For = Annotated[str, Parameter(name="--for", help='How long, such as "2h".')]
+
+
+def list_alerts(*, resolved: Flag = False, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+    """List the open alerts, one for each cause.
+
+    For example:
+
+        collect alert list
+
+    Args:
+        resolved: Also list the alerts that were resolved in the last day.
+    """
+    found = _ask(endpoint, "GET /v1/alerts", list[AlertStatus])
+    found = [alert for alert in found if resolved or alert.state != "resolved"]
+    emit(found, [_row(alert) for alert in found], output)
+    return OK
+
+
+def show(alert: Id, /, *, endpoint: Endpoint = DEFAULT) -> int:
+    """Show an alert with its first tasks, and what became of its messages.
+
+    For example:
+
+        collect alert show 3f2a9c01b7de
+    """
+    found = {each.id: each for each in _ask(endpoint, "GET /v1/alerts", list[AlertStatus])}.get(alert)
+    if found is None:
+        raise Failure(f"there is no alert {alert!r}; `collect alert list` shows their ids", FAILED)
+    sent = {
+        f"to {name}": f"{last.outcome} {last.error or _time(last.at)}"
+        for name, last in found.deliveries.items()
+    }
+    print(facts(_row(found) | sent))
+    for example in found.examples:
+        print(clean(f"  {example.name or 'mesh'}: {example.text}"))
+    return OK
+
+
+def send(
+    text: str,
+    /,
+    *,
+    severity: Severity = "warning",
+    tenant: str | None = None,
+    lasts: For = "1h",
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT,
+) -> int:
+    """Raise an alert of your own. It is resolved when its time is over.
+
+    For example:
+
+        collect alert send "The supplier's prices are wrong" --severity critical
+
+    Args:
+        text: What the receivers read.
+        severity: A receiver may take only critical alerts.
+        tenant: The tenant that it is about. By default the whole mesh.
+    """
+    made = _ask(
+        endpoint, "POST /v1/alerts", AlertStatus, text=text, severity=severity, tenant=tenant, expires=lasts
+    )
+    emit(made, [_row(made)], output)
+    return OK
+
+
+def acknowledge(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+    """Say that you work on an alert. It is not repeated, but receivers hear when it is resolved.
+
+    For example:
+
+        collect alert ack 3f2a9c01b7de
+    """
+    changed = _ask(endpoint, f"POST /v1/alerts/{quote(alert, safe='')}/acknowledge", AlertStatus)
+    emit(changed, [_row(changed)], output)
+    return OK
+
+
+def resolve(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+    """End an alert that was raised with `collect alert send`.
+
+    For example:
+
+        collect alert resolve 3f2a9c01b7de
+    """
+    changed = _ask(endpoint, f"POST /v1/alerts/{quote(alert, safe='')}/resolve", AlertStatus)
+    emit(changed, [_row(changed)], output)
+    return OK
+
+
+def silence(
+    alert: Id | None = None,
+    /,
+    *,
+    lasts: For,
+    rule: str | None = None,
+    tasks: str | None = None,
+    tenant: str | None = None,
+    everything: Annotated[Flag, Parameter(name="--all")] = False,
+    reason: str | None = None,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT,
+) -> int:
+    """Send no messages about the matching alerts for a while.
+
+    For example:
+
+        collect alert silence --tasks 'shop-*' --for 2h --reason "the shop is moving"
+
+    Args:
+        rule: Only this rule: failed, late, anomaly, health, manual, or a rule of your own.
+        tasks: Only tasks with this name; * stands for any text.
+        tenant: Only this tenant.
+        everything: All alerts.
+        reason: Why, for your colleagues.
+    """
+    matchers = {"alert": alert, "rule": rule, "tasks": tasks, "tenant": tenant}
+    if not (everything or any(matchers.values())):
+        raise Failure("say what to silence: the id of an alert, --rule, --tasks, --tenant, or --all", USAGE)
+    made = _ask(endpoint, "POST /v1/silences", Silence, expires=lasts, reason=reason, **matchers)
+    emit(made, [_silence_row(made)], output)
+    return OK
+
+
+def silences(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+    """List the silences that are in force.
+
+    For example:
+
+        collect alert silences
+    """
+    found = _ask(endpoint, "GET /v1/silences", list[Silence])
+    emit(found, [_silence_row(each) for each in found], output)
+    return OK
+
+
+def unsilence(
+    name: Annotated[str, Parameter(name="id", help="The silence; `collect alert silences` shows the ids.")],
+    /,
+    *,
+    endpoint: Endpoint = DEFAULT,
+) -> int:
+    """End a silence now.
+
+    For example:
+
+        collect alert unsilence 81c0d2e95a47
+    """
+    print(
+        f"the silence {_ask(endpoint, 'DELETE /v1/silences/' + quote(name, safe=''), Silence).id} has ended"
+    )
+    return OK
+
+
+def try_receiver(receiver: str, /, *, endpoint: Endpoint = DEFAULT) -> int:
+    """Send a test message to a receiver, from the node that sends the alerts.
+
+    For example:
+
+        collect alert test ops
+
+    Args:
+        receiver: The NAME in the setting alerts.receivers.NAME.
+    """
+    result = _ask(endpoint, f"POST /v1/alerts/receivers/{quote(receiver, safe='')}/test", ReceiverTest)
+    if result.error:
+        raise Failure(clean(f"node {result.node} could not send to {receiver}: {result.error}"), FAILED)
+    print(clean(f"{receiver} took a test message from node {result.node}"))
+    return OK
+
+
+def _ask(endpoint: Endpoint, operation: str, shape: type[T], **body: Any) -> T:
+    method, path = operation.split()
+    sent = msgspec.json.encode(body) if body else b""
+    return call(endpoint, lambda client: client.request(method, path, shape, body=sent))
+
+
+def _row(alert: AlertStatus) -> dict[str, Any]:
+    notes = (
+        "silenced" if alert.silenced else "",
+        alert.acknowledged_by and f"acknowledged by {alert.acknowledged_by}",
+    )
+    return {
+        "id": alert.id,
+        "state": alert.state,
+        "severity": alert.severity,
+        "rule": alert.rule,
+        "tenant": alert.tenant,
+        "since": _time(alert.since),
+        "note": ", ".join(filter(None, notes)) or None,
+        "summary": alert.summary,
+    }
+
+
+def _silence_row(shown: Silence) -> dict[str, Any]:
+    return msgspec.structs.asdict(shown) | {"ends_at": _time(shown.ends_at)}
+
+
+def _time(instant: datetime) -> str:
+    return f"{instant:%Y-%m-%dT%H:%M:%SZ}"

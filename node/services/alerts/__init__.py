@@ -1,0 +1,19 @@
+"""Alerts: finds what is wrong, groups it by cause, and tells each receiver once for the whole mesh.
+
+    settings   receivers, rules and waiting times
+    symptoms   what is wrong with one task; groups of symptoms with one cause
+    scan       looks at the tasks that this node stewards
+    lifecycle  when an alert fires and resolves, and when a message is due
+    steward    gathers the groups of all nodes, and sends the messages
+    store      alerts, deliveries and silences in the commons
+    messages   the bodies that receivers get
+    delivery   webhook, Alertmanager, e-mail and Apprise
+    routes     /v1/alerts and /v1/silences
+
+Symptoms are read from the ledgers again and again, and are not events. So a node that dies loses none.
+
+The steward tells all members "sending" before a message and "sent" after it. A successor that finds only "sending"
+sends the message again, marked as a possible repeat. In a cut, each side has a steward, and both may send.
+
+One member stewards all alerts, instead of one steward for each group: a round then costs one call to each node.
+"""

@@ -1,0 +1,153 @@
+"""Brings one message to one receiver.
+
+Only admins of the mesh set receivers. So they may lie in private networks, which tasks reach only with `[network]
+allow`. The other keys of `[network]` hold, except for Apprise.
+"""
+
+import asyncio
+import base64
+import importlib.util
+import ssl
+import sys
+from datetime import UTC, datetime
+
+import aiohttp
+import msgspec
+from yarl import URL
+
+from node.execution.secrets import Secrets, scrub
+from node.services.alerts.messages import Message
+from node.services.alerts.settings import Receiver
+from plugins import hosts
+from plugins.api import CollectError
+from plugins.http.connector import open_session
+from plugins.net import NetworkRules, no_connection
+
+TIMEOUT = 15.0
+"""Seconds. `collect alert test` must have its answer before the client gives up."""
+PRIVATE = (
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "127.0.0.0/8",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "::1/128",
+    "fc00::/7",
+)
+APPRISE = (
+    "import apprise, json, sys; url, message = json.load(sys.stdin); "
+    "sys.exit(not apprise.Apprise(url).notify(**message))"
+)
+"""It runs in a process of its own, because it takes 37 MB. Other users could read the URL on a command line."""
+
+
+class Undelivered(Exception):
+    """The text names no secret. `uncertain`: the message may have arrived."""
+
+    def __init__(self, reason: str, *, uncertain: bool = False) -> None:
+        super().__init__(reason[:300])
+        self.uncertain = uncertain
+
+
+class Courier:
+    def __init__(self, secrets: Secrets, rules: NetworkRules) -> None:
+        self._secrets = secrets
+        self._rules = NetworkRules(**rules.arguments | {"allow": [*rules.allow, *PRIVATE]})
+
+    async def deliver(self, receiver: Receiver, message: Message) -> None:
+        """Raises Undelivered."""
+        url = password = ""
+        try:
+            url, password = self._credentials(receiver)
+            async with asyncio.timeout(TIMEOUT):
+                await self._send(receiver, message, url=url, password=password)
+        except TimeoutError:
+            raise Undelivered(f"no answer within {TIMEOUT:g} s", uncertain=True) from None
+        except (CollectError, aiohttp.ClientError, OSError, ValueError) as error:
+            reason = scrub(str(no_connection(receiver.kind, error)), filter(None, (url, password)))
+            unsent = (CollectError, aiohttp.ClientConnectorError, ConnectionRefusedError, ValueError)
+            raise Undelivered(reason, uncertain=not isinstance(error, unsent)) from None
+
+    def _credentials(self, receiver: Receiver) -> tuple[str, str]:
+        """URL and password. A secret that is bound to hosts goes to no other host."""
+        secrets = {name: self._secrets.with_hosts(name) for name in receiver.secrets}
+        url = receiver.url if isinstance(receiver.url, str) else secrets[receiver.url["secret"]][0]
+        for name, (_, allowed) in secrets.items():
+            if allowed is not None and (refusal := hosts.refusal(name, allowed, hosts.hosts_in(url))):
+                raise Undelivered(refusal)
+        return url, secrets[receiver.password["secret"]][0] if receiver.password else ""
+
+    async def _send(self, receiver: Receiver, message: Message, *, url: str, password: str) -> None:
+        if receiver.kind == "apprise":
+            await _apprise(url, message)
+            return
+        address, headers = receiver.address(url), _headers(receiver.user, password)
+        if receiver.kind == "email":
+            await self._rules.check_host(address.host or "", address.port or 25)
+            await asyncio.to_thread(self._mail, receiver, message, url=address, password=password)
+        elif receiver.kind == "alertmanager":
+            whole = address if address.path.endswith("api/v2/alerts") else address / "api/v2/alerts"
+            await self._request(whole, headers, message.alertmanager(datetime.now(UTC)))
+        else:
+            await self._request(address, headers, message.webhook() if receiver.kind == "webhook" else None)
+
+    async def _request(self, url: URL, headers: dict[str, str], body: object) -> None:
+        method, data = ("GET", None) if body is None else ("POST", msgspec.json.encode(body))
+        async with (
+            open_session(self._rules, 1) as http,
+            http.request(method, url, data=data, headers=headers, allow_redirects=False) as answer,
+        ):
+            if answer.status >= 300:
+                raise Undelivered(
+                    f"{url.host} answered with the status {answer.status}; check url and password"
+                )
+
+    def _mail(self, receiver: Receiver, message: Message, *, url: URL, password: str) -> None:
+        """With a password, the server must offer TLS."""
+        import smtplib
+        from email.message import EmailMessage
+        from email.utils import formatdate, make_msgid
+
+        mail, host, tls = EmailMessage(), url.host or "", ssl.create_default_context()
+        mail["From"], mail["To"], mail["Subject"] = receiver.from_, ", ".join(receiver.to), message.subject
+        mail["Date"], mail["Message-ID"] = formatdate(), make_msgid(domain=host)
+        mail.set_content(message.text, cte="quoted-printable")
+        if self._rules.ca_file:
+            tls.load_verify_locations(self._rules.ca_file)
+        with (
+            smtplib.SMTP_SSL(host, url.port or 465, timeout=TIMEOUT, context=tls)
+            if url.scheme == "smtps"
+            else smtplib.SMTP(host, url.port or 25, timeout=TIMEOUT)
+        ) as server:
+            server.ehlo()
+            if url.scheme == "smtp" and (password or server.has_extn("starttls")):
+                server.starttls(context=tls)
+            if password:
+                server.login(receiver.user or "", password)
+            server.send_message(mail)
+
+
+def _headers(user: str | None, password: str) -> dict[str, str]:
+    proof = (
+        f"Basic {base64.b64encode(f'{user}:{password}'.encode()).decode()}" if user else f"Bearer {password}"
+    )
+    return {"Content-Type": "application/json"} | ({"Authorization": proof} if password else {})
+
+
+async def _apprise(url: str, message: Message) -> None:
+    if importlib.util.find_spec("apprise") is None:
+        raise Undelivered("Apprise is not installed; run `pip install 'collect-node[notify]'` on every node")
+    kind = "success" if message.alert.state == "resolved" else "failure"
+    order = msgspec.json.encode([url, {"title": message.subject, "body": message.text, "notify_type": kind}])
+    pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+    # -P: tasks write into the current folder, so no module may come from there.
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-P", "-c", APPRISE, stdin=pipe, stdout=nothing, stderr=nothing
+    )
+    try:
+        await process.communicate(order)
+    finally:
+        if process.returncode is None:
+            process.kill()
+    if process.returncode:
+        raise Undelivered("Apprise could not send it; `apprise -vv -b test URL` tells why")

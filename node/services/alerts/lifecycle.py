@@ -1,0 +1,101 @@
+"""Decides when an alert fires, when it is resolved, and when a receiver gets a message about it.
+
+    pending -> firing -> resolved
+
+A pending alert whose cause goes away is dropped without a message.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+from datetime import datetime
+
+from msgspec.structs import asdict, replace
+
+from node.client.alerts import Alert, AlertGroup, AlertStatus, Delivery
+from node.services.alerts.settings import Receiver
+from node.services.alerts.symptoms import id_of, merged
+
+CAUSES = 10
+"""Alerts for one tenant and rule. Further causes share one alert."""
+OTHERS = "other causes"
+REFRESH = 300.0
+"""Seconds after which the examples of an alert are renewed, and an Alertmanager hears of it again."""
+LONGEST_DELAY = 300.0
+FALL_BACK_AFTER = 3
+"""Failed attempts."""
+
+
+def limited(groups: Iterable[AlertGroup], known: Collection[str]) -> dict[str, AlertGroup]:
+    """The groups with at most `CAUSES` causes for a tenant and rule. Those that are `known` keep their place."""
+    places: Counter[tuple[str | None, str]] = Counter()
+    found = []
+    for group in sorted(groups, key=lambda group: (group.id not in known, -group.count, group.id)):
+        places[group.tenant, group.rule] += 1
+        fits = places[group.tenant, group.rule] <= CAUSES
+        found.append(
+            group if fits else replace(group, id=id_of(group.tenant, group.rule, OTHERS), cause=OTHERS)
+        )
+    return merged(found)
+
+
+def shrinks(alert: Alert, group: AlertGroup | None) -> bool:
+    """Whether nodes report fewer tasks than a firing alert has. A new silence counts at once."""
+    return alert.state == "firing" and (
+        group is None or (group.count < alert.count and group.muted <= alert.muted)
+    )
+
+
+def present(alert: Alert | None, group: AlertGroup, *, now: datetime, wait: float) -> Alert:
+    """The alert while its cause is there."""
+    since = now if alert is None or alert.state == "resolved" else alert.since
+    fires = (alert and alert.state == "firing") or (now - since).total_seconds() >= wait
+    after = Alert(**asdict(group), state="firing" if fires else "pending", since=since, updated_at=now)
+    if alert is None or (now - alert.updated_at).total_seconds() >= REFRESH:
+        return after
+    return alert if replace(alert, updated_at=now, examples=group.examples) == after else after
+
+
+def absent(alert: Alert, *, now: datetime, settled: bool) -> Alert | None:
+    """The alert while no node sees its cause. `settled`: that has been so for long enough."""
+    if alert.state == "pending":
+        return None
+    over = settled if alert.ends_at is None else now >= alert.ends_at
+    return resolved(alert, now) if alert.state == "firing" and over else alert
+
+
+def resolved(alert: Alert, now: datetime) -> Alert:
+    return replace(alert, state="resolved", updated_at=now, ends_at=now)
+
+
+def wants(name: str, receiver: Receiver, alert: AlertStatus) -> bool:
+    if receiver.kind == "heartbeat" or receiver.tenant not in (None, alert.tenant):
+        return False
+    if receiver.fallback_for is not None and name not in alert.deliveries:
+        first = alert.deliveries.get(receiver.fallback_for)
+        if first is None or first.failures < FALL_BACK_AFTER:
+            return False
+    return receiver.severity in ("warning", alert.severity)
+
+
+def due(alert: AlertStatus, last: Delivery | None, *, now: datetime, interval: float, repeat: float) -> bool:
+    """Whether a receiver needs a message now. `repeat`: 0 for never."""
+    if alert.silenced or alert.state == "pending":
+        return False
+    if last is None:
+        return alert.state == "firing"
+    age = (now - last.at).total_seconds()
+    if last.outcome == "failed":
+        return age >= min(LONGEST_DELAY, 2.0 ** min(last.failures, 10))
+    if last.outcome == "sending" or last.state != alert.state:
+        return True
+    grown = alert.count - alert.muted > last.count and age >= interval
+    return alert.state == "firing" and (grown or 0 < repeat <= age)
+
+
+def attempt(alert: Alert, last: Delivery | None, now: datetime) -> Delivery:
+    """The delivery that begins now."""
+    made = Delivery(since=alert.since, state=alert.state, count=alert.count - alert.muted, at=now)
+    if last is None or last.outcome == "sent":
+        return made
+    uncertain = last.state == alert.state and (last.uncertain or last.outcome == "sending")
+    return replace(made, failures=last.failures, uncertain=uncertain, error=last.error)

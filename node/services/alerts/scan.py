@@ -1,0 +1,133 @@
+"""Looks for symptoms in this node and in the tasks that it stewards."""
+
+import asyncio
+import contextlib
+import heapq
+import shutil
+import time
+from collections.abc import Iterator, Sequence
+
+from node.causes import common_part
+from node.client.alerts import AlertExample, AlertGroup, Silence
+from node.clock import wall_ms
+from node.core.scheduling.task import LiveTask
+from node.core.task_view import TaskReader
+from node.problems import Refused
+from node.schema import MOST_BEHIND, TaskLag
+from node.service import Host
+from node.services.alerts.settings import RULES, WAIT
+from node.services.alerts.symptoms import LONGEST, Symptom, grouped, symptoms_of
+from sharding.ids import TaskId
+from state.ledger import Ledger
+
+SHARE = 0.02
+"""Of the time, at most, that scans take. With very many tasks, alerts come later."""
+TURN = 0.005
+"""Seconds after which other work has a turn."""
+NEWS_FOR_MS = 86_400_000
+"""How long a task without a schedule stays in its alert after it has ended."""
+
+
+class Scan:
+    """`groups`: of the last scan; None before the first."""
+
+    def __init__(self, host: Host) -> None:
+        self._host, self._core = host, host.core
+        self.groups: list[AlertGroup] | None = None
+        self._behind: dict[str, list[TaskLag]] = {}
+        self._ended: dict[int, tuple[object, list[Symptom]]] = {}
+        """Slot -> the state in which it was read, and the symptoms of its tasks that have ended."""
+
+    async def look(self, silences: Sequence[Silence]) -> float:
+        """Scan once. Returns the seconds that should pass before the next scan."""
+        found, spent, began = list(self._of_node()), 0.0, time.thread_time()
+        for symptoms in self._of_tasks():
+            found += symptoms
+            if (took := time.thread_time() - began) > TURN:
+                await asyncio.sleep(0)
+                spent, began = spent + took, time.thread_time()
+        self.groups = grouped(found, silences)
+        return (spent + time.thread_time() - began) / SHARE
+
+    def behind(self, tenant: str | None) -> list[TaskLag]:
+        found = (task for owner, tasks in self._behind.items() if tenant in (None, owner) for task in tasks)
+        return heapq.nlargest(MOST_BEHIND, found)
+
+    def _of_node(self) -> Iterator[Symptom]:
+        name = self._host.config.node.name
+        for service in self._host.services:
+            for warning in service.warnings():
+                text = warning[:LONGEST]
+                yield Symptom(None, "health", common_part(warning)[:LONGEST], AlertExample(name, text))
+        for title, rule in self._host.settings.all(RULES).items():
+            with contextlib.suppress(OSError):  # the node is not ready then, which is an alert too
+                if (
+                    rule.metric == "disk_free"
+                    and rule.excess(free := shutil.disk_usage(self._host.data).free) > 0
+                ):
+                    example = AlertExample(name, f"{free >> 20:,} MiB are free")
+                    yield Symptom(None, title, rule.condition, example, rule.severity)
+
+    def _of_tasks(self) -> Iterator[list[Symptom]]:
+        """Yields wherever other work may have a turn."""
+        settings, table = self._host.settings, self._core.table
+        rules, linger = settings.all(RULES), 3 * settings.get(WAIT) + 3
+        self._ended = {slot: known for slot, known in self._ended.items() if slot in table.mine}
+        behind: dict[str, list[TaskLag]] = {}
+        for slot in list(table.mine):
+            ledger = self._core.replicator.ledgers.get(slot)
+            if ledger is None or not ledger.heads:
+                continue
+            live = {key[1:]: table.tasks[key] for key in table.tasks.of_slot(slot)}
+            for work in live.values():
+                _note_lag(work, behind.setdefault(work.tenant, []))
+                watched = work.facts.runs or work.scheduled or work.effective.spec.expect.deadline
+                yield list(symptoms_of(work, rules, now_ms=wall_ms(), linger=linger)) if watched else []
+            yield from self._of_ended(ledger, frozenset(live))
+        self._behind = behind
+
+    def _of_ended(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
+        """A slot is read again when it has changed, and once an hour."""
+        state = (dict(ledger.heads), live, wall_ms() // 3_600_000)
+        read_in, found = self._ended.get(ledger.slot, (None, []))
+        if read_in != state:
+            found = []
+            for reader in self._readers(ledger, live):
+                found += symptoms_of(reader.work, {}, now_ms=reader.wall_ms, linger=0) if reader else ()
+                yield []
+            self._ended[ledger.slot] = state, found
+        yield found
+
+    def _readers(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[TaskReader | None]:
+        """Of the tasks that have ended lately and have a name or a failed run. None for any other task."""
+        since = wall_ms() - NEWS_FOR_MS
+        for batch, holder in self._batches(ledger, since):
+            entry = holder.batches[batch]
+            for index, task in list(entry.tasks.items()):
+                facts = (fact for run in task.runs.values() for fact in run.facts.values())
+                there = (batch, index) not in live and index in entry.present and batch in holder.batches
+                news = there and any(f.finished_ms > since and (entry.name or f.error) for f in facts)
+                yield (
+                    TaskReader(self._core, TaskId(ledger.slot, batch, index), wall_ms(), holder)
+                    if news
+                    else None
+                )
+
+    def _batches(self, ledger: Ledger, since_ms: int) -> Iterator[tuple[str, Ledger]]:
+        compactor = self._host.driver.compactor
+        rows = compactor.batches.outlines(ledger.slot)
+        archived = [
+            row.batch for row in rows if row.ended_ms > since_ms and (row.name or "failed" in row.states)
+        ]
+        for batch in {*ledger.batches, *archived}:
+            with contextlib.suppress(Refused):  # a damaged row; `collect verify` tells of it
+                holder = compactor.read(ledger.slot, batch) or ledger
+                if batch in holder.batches:
+                    yield batch, holder
+
+
+def _note_lag(work: LiveTask, heap: list[TaskLag]) -> None:
+    now, task = wall_ms(), str(work.id)
+    if (lag := work.lag(now)) is not None:
+        push = heapq.heappush if len(heap) < MOST_BEHIND else heapq.heappushpop
+        push(heap, TaskLag(late_s=work.late(now) or 0, lag_s=lag, id=task, name=work.entry.name or task))

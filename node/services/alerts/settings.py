@@ -1,0 +1,112 @@
+"""Who gets alerts, your own rules, and how long alerts wait. All are settings of the mesh."""
+
+from collections.abc import Callable
+from typing import Annotated, Literal
+
+import msgspec
+from yarl import URL
+
+from node.client.alerts import Severity, Text
+from node.config.setting import Setting
+from node.schema import Name, Seconds
+from node.spec import units
+from node.spec.model import Section
+
+SecretName = Annotated[dict[Literal["secret"], str], msgspec.Meta(min_length=1)]
+Mailbox = Annotated[str, msgspec.Meta(pattern=r"^[!-~]+@[!-~]+$(?!\n)")]
+
+
+class Receiver(Section, kw_only=True):
+    """`password`: without a `user`, a bearer token. `severity`: the least that it gets."""
+
+    kind: Literal["webhook", "alertmanager", "email", "apprise", "heartbeat"] = "webhook"
+    url: str | SecretName
+    user: str | None = None
+    password: SecretName | None = None
+    to: tuple[Mailbox, ...] = ()
+    from_: Mailbox | None = msgspec.field(name="from", default=None)
+    tenant: Name | None = None
+    severity: Severity = "warning"
+    fallback_for: str | None = None
+
+    @property
+    def secrets(self) -> set[str]:
+        return {value["secret"] for value in (self.url, self.password) if isinstance(value, dict)}
+
+    def check(self) -> None:
+        if self.kind == "email" and not (self.to and self.from_):
+            raise ValueError('an e-mail needs addresses; add from = "a@example.org", to = ["b@example.org"]')
+        if self.kind == "email" and self.password and not self.user:
+            raise ValueError("a mail server needs a user for the password; add user")
+        if isinstance(self.url, str) and self.kind != "apprise" and self.address(self.url).password:
+            raise ValueError('url holds a password; give user, and password = {secret = "NAME"}')
+
+    def address(self, text: str) -> URL:
+        """Raises ValueError if this kind cannot use the URL."""
+        url, scheme = URL(text), "smtp" if self.kind == "email" else "http"
+        if url.scheme not in (scheme, f"{scheme}s") or not url.host:
+            raise ValueError(
+                f"url must begin with {scheme}://HOST or {scheme}s://HOST if kind is {self.kind}"
+            )
+        return url
+
+
+READERS: dict[str, Callable[[str | float], float]] = {
+    "lag": units.duration,
+    "duration": units.duration,
+    "bytes": units.size,
+    "disk_free": units.size,
+}
+
+
+class Rule(Section, kw_only=True):
+    """`tasks`: a name, or a pattern with *. `for_`: how long the condition must hold."""
+
+    metric: Literal[
+        "lag", "records", "bytes", "duration", "errors", "dead_letters", "failed_share", "disk_free"
+    ]
+    above: str | float | None = None
+    below: str | float | None = None
+    tasks: Text = "*"
+    tenant: Name | None = None
+    for_: Seconds | None = msgspec.field(name="for", default=None)
+    severity: Severity = "warning"
+
+    def check(self) -> None:
+        if (self.above is None) == (self.below is None):
+            raise ValueError("a rule needs one bound; give either above or below")
+        if self.metric not in READERS and isinstance(self._bound, str):
+            raise ValueError(f"{self._bound!r} is no bound for {self.metric}; give a number without quotes")
+        self.excess(0)
+
+    @property
+    def _bound(self) -> str | float:
+        return self.above or self.below or 0
+
+    def excess(self, value: float) -> float:
+        """How far the value lies beyond the bound. Above zero, the rule is broken."""
+        bound = READERS.get(self.metric, float)(self._bound)
+        return value - bound if self.above is not None else bound - value
+
+    @property
+    def condition(self) -> str:
+        side = "above" if self.above is not None else "below"
+        return f"{self.metric} is {side} {str(self._bound).removesuffix('.0')}"
+
+
+RECEIVERS: Setting[Receiver | None] = Setting(
+    "alerts.receivers.*", Receiver, None, "Where alerts are sent.", check=Receiver.check, private=True
+)
+RULES: Setting[Rule | None] = Setting(
+    "alerts.rules.*", Rule, None, "A bound for a figure of scheduled tasks or of nodes.", check=Rule.check
+)
+WAIT = Setting("alerts.wait", Seconds, 30.0, "How long a new alert waits for more tasks with its cause.")
+INTERVAL = Setting("alerts.interval", Seconds, 300.0, "The least time until a message tells of more tasks.")
+REPEAT = Setting("alerts.repeat", Seconds, 14_400.0, "How often an open alert is sent again; 0 for never.")
+RESOLVE_AFTER = Setting(
+    "alerts.resolve_after", Seconds, 60.0, "How long the cause must be gone before an alert is resolved."
+)
+LINK = Setting(
+    "alerts.link", str, "", "The address of the web page in messages; by default that of the sender."
+)
+SETTINGS = (RECEIVERS, RULES, WAIT, INTERVAL, REPEAT, RESOLVE_AFTER, LINK)

@@ -1,0 +1,105 @@
+"""Alerts, deliveries, acknowledgements and silences, as all members hold them in the commons."""
+
+import contextlib
+import time
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Generic, TypeVar
+
+import msgspec
+
+from node.client.alerts import Alert, AlertStatus, Delivery, Silence
+from node.runtime.sharing import keep
+from node.security.alert_log import AlertEntry
+from node.service import Host
+from node.services.alerts.messages import summary
+from node.services.alerts.settings import RECEIVERS, RULES
+from node.services.alerts.symptoms import covers
+
+T = TypeVar("T")
+
+DAY = 86_400
+ORDER = ("firing", "pending", "resolved")
+
+
+class Acknowledgement(msgspec.Struct):
+    """`since`: that of the alert. When the alert comes back, it is not acknowledged."""
+
+    since: datetime
+    by: str
+
+
+class Table(Generic[T]):
+    """The entries of one kind, by name. `days`: how long an entry is kept after its last change."""
+
+    def __init__(self, host: Host, kind: str, shape: type[T], *, days: int) -> None:
+        self._host, self._kind, self._shape, self._days = host, kind, shape, days
+
+    def get(self, name: str) -> T | None:
+        if (entry := self._entry(name)) is not None and time.time() < entry.kept_until:
+            with contextlib.suppress(ValueError, msgspec.MsgspecError):  # removed, or of a later version
+                return msgspec.json.decode(entry.value, type=self._shape)
+        return None
+
+    def all(self) -> dict[str, T]:
+        names = (entry.name for entry in self._host.alert_log.all(time.time()) if entry.kind == self._kind)
+        return {name: value for name in names if (value := self.get(name)) is not None}
+
+    async def put(self, values: Mapping[str, T | None], *, longer: float = 0) -> None:
+        """None removes an entry. `longer`: further seconds to keep them. Raises Refused as `keep` does."""
+        now, log = time.time(), self._host.alert_log
+        entries = [
+            AlertEntry(
+                kind=self._kind,
+                name=name,
+                revision=max(int(now * 1000), known.revision + 1 if (known := self._entry(name)) else 0),
+                kept_until=int(now + self._days * DAY + longer),
+                value=b"" if value is None else msgspec.json.encode(value),
+            )
+            for name, value in values.items()
+        ]
+        if entries:
+            await keep(self._host.membership, lambda keeper: keeper.share(log, *entries))
+
+    def _entry(self, name: str) -> AlertEntry | None:
+        return self._host.alert_log.get(f"{self._kind} {name}".encode(errors="replace"))
+
+
+class AlertStore:
+    """A delivery is named "ALERT RECEIVER"."""
+
+    def __init__(self, host: Host) -> None:
+        self._settings = host.settings
+        self.alerts = Table(host, "alert", Alert, days=1)
+        self.deliveries = Table(host, "delivery", Delivery, days=7)
+        self.acknowledgements = Table(host, "acknowledgement", Acknowledgement, days=7)
+        self.silences = Table(host, "silence", Silence, days=0)
+
+    def rules(self) -> list[str]:
+        return ["failed", "late", "anomaly", "health", "manual", *self._settings.all(RULES)]
+
+    def open_ids(self) -> set[str]:
+        return {name for name, alert in self.alerts.all().items() if alert.state != "resolved"}
+
+    def silences_in_force(self) -> list[Silence]:
+        return [silence for silence in self.silences.all().values() if silence.ends_at > datetime.now(UTC)]
+
+    def statuses(self) -> list[AlertStatus]:
+        """Firing alerts first, and of those the critical and the newest."""
+        silences = self.silences_in_force()
+        found = [self.status(alert, silences) for alert in self.alerts.all().values()]
+        return sorted(found, key=lambda one: (ORDER.index(one.state), one.severity, -one.since.timestamp()))
+
+    def status(self, alert: Alert, silences: list[Silence] | None = None) -> AlertStatus:
+        silences = self.silences_in_force() if silences is None else silences
+        taken = self.acknowledgements.get(alert.id)
+        sent = {name: self.deliveries.get(f"{alert.id} {name}") for name in self._settings.all(RECEIVERS)}
+        return AlertStatus(
+            **msgspec.structs.asdict(alert),
+            summary=summary(alert),
+            silenced=any(
+                covers(one, alert) and (not one.tasks or alert.muted == alert.count) for one in silences
+            ),
+            acknowledged_by=taken.by if taken and taken.since == alert.since else None,
+            deliveries={name: last for name, last in sent.items() if last and last.since == alert.since},
+        )

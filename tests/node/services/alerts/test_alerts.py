@@ -1,0 +1,207 @@
+"""A real node, its commands, and receivers on loopback."""
+
+import asyncio
+import email
+import email.policy
+import re
+import shlex
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from node.cli.app import run
+from node.client.alerts import AlertSetup, Silence
+from node.client.client import Client, ProblemError
+from node.service import Service
+from node.services import SERVICES
+from tests.node.running import RunningNode, over, ready
+from tests.node.services.alerts.inbox import Inbox, configure, firing, listening
+from tests.reference import ROOT
+
+WARNINGS: list[str] = []
+
+
+class Worried(Service):
+    def warnings(self) -> Iterable[str]:
+        return list(WARNINGS)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    with closing(RunningNode(tmp_path_factory.mktemp("alerts"), services=(*SERVICES, Worried))) as made:
+        made.run(ready(made.app))
+        yield made
+
+
+@pytest.fixture
+async def client(node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Client]:
+    monkeypatch.setenv("COLLECT_URL", node.url)
+    async with Client([node.url]) as made:
+        yield made
+
+
+@pytest.fixture
+async def inbox(client: Client) -> AsyncIterator[Inbox]:
+    """The receiver `ops`."""
+    async with listening() as made:
+        await configure(
+            client, {"wait": 0, "resolve_after": 0, "repeat": 0, "receivers.ops": {"url": made.url}}
+        )
+        yield made
+        setup = await client.request("GET", "/v1/alerts/setup", AlertSetup)
+        await configure(client, {f"receivers.{name}": None for name in setup.receivers})
+
+
+async def collect(line: str) -> int:
+    return await asyncio.to_thread(run, shlex.split(line))
+
+
+async def rounds_pass(inbox: Inbox, name: str) -> None:
+    """Afterwards, all that was due before has been sent."""
+    for text in (f"{name} once", f"{name} twice"):
+        assert await collect(f"alert send '{text}' --for 1d") == 0
+        await inbox.gets(text)
+
+
+def task(name: str, records: int, **more: Any) -> dict[str, Any]:
+    return {
+        "name": name,
+        "source": {"plugin": "bench", "records": records},
+        "sink": {"plugin": "discard"},
+        **more,
+    }
+
+
+async def test_a_failure_is_held_back_while_silenced_then_told_and_resolved(
+    client: Client, inbox: Inbox
+) -> None:
+    assert await collect("alert silence --tasks 'shop-*' --for 1h") == 0
+    await over(client, (await client.submit(task("shop-a", 1, expect={"records": 5}))).id)
+    assert (await firing(client, "shop-a failed")).silenced
+    await rounds_pass(inbox, "silenced")
+    assert inbox.bodies("shop-a") == []
+    (silence,) = await client.request("GET", "/v1/silences", list[Silence])
+    assert await collect(f"alert unsilence {silence.id}") == 0
+    first = await inbox.gets("shop-a")
+    assert (first["version"], first["status"], first["commonLabels"]["severity"]) == (
+        "4",
+        "firing",
+        "critical",
+    )
+    assert await collect("delete shop-a --yes") == 0
+    second = await inbox.gets("shop-a", count=2)
+    assert (second["status"], second["groupKey"]) == ("resolved", first["groupKey"])
+
+
+async def test_the_warning_of_a_service_is_repeated_until_it_is_acknowledged(
+    client: Client, inbox: Inbox
+) -> None:
+    await configure(client, {"repeat": 0.1})
+    WARNINGS[:] = ["the tape is 9 minutes old"]
+    alert = await firing(client, "the tape")
+    WARNINGS[:] = ["the tape is 10 minutes old"]
+    await inbox.gets("the tape", count=2)
+    assert await collect(f"alert ack {alert.id}") == 0
+    await rounds_pass(inbox, "under way")
+    told = len(inbox.bodies("the tape"))
+    await rounds_pass(inbox, "acknowledged")
+    WARNINGS.clear()
+    assert (await inbox.gets("the tape", count=told + 1))["status"] == "resolved"
+
+
+async def test_a_rule_and_a_fixed_bound(client: Client, inbox: Inbox) -> None:
+    await configure(client, {"rules.few": {"metric": "records", "below": 10, "tasks": "feed"}})
+    await client.submit(task("feed", 7, schedule="0 0 1 1 *", expect={"max_records": 5}))
+    await client.control("feed", "run")
+    await inbox.gets("feed: records is below 10")
+    await inbox.gets("7 records, but expect.max_records is 5")
+
+
+async def test_a_broken_receiver_has_a_fallback_and_is_an_alert(
+    client: Client, inbox: Inbox, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("node.services.alerts.lifecycle.LONGEST_DELAY", 0)
+    spares = {
+        f"receivers.for-{name}": {"url": f"{inbox.url}/{name}", "fallback_for": name}
+        for name in ("pager", "ops")
+    }
+    await configure(client, {"receivers.pager": {"url": f"{inbox.url}/broken", "tenant": "sales"}, **spares})
+    assert await collect("alert send 'wrong prices' --tenant sales") == 0
+    await inbox.gets("wrong prices", "/pager")
+    await inbox.gets("alerts do not reach the receiver pager")
+    assert inbox.bodies(path="/ops") == []
+    alert = await firing(client, "wrong prices")
+    assert [await collect(f"alert {words}") for words in ("list", f"show {alert.id}", "test pager")] == [
+        0,
+        0,
+        1,
+    ]
+    assert all("the status 500" in text for text in capsys.readouterr())
+
+
+async def test_heartbeat_alertmanager_and_secrets(
+    client: Client, inbox: Inbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLLECT_SECRET_KEY", "sesame")
+    manager = {"kind": "alertmanager", "url": inbox.url, "password": {"secret": "KEY"}}
+    await configure(
+        client,
+        {"receivers.am": manager, "receivers.alive": {"kind": "heartbeat", "url": f"{inbox.url}/ping"}},
+    )
+    assert await collect("alert test am") == 0
+    assert (await inbox.gets("This is a test", "/api/v2/alerts"))[0]["labels"]["alertname"] == "test"
+    assert "Bearer sesame" in {request.headers.get("Authorization") for request, _ in inbox.requests}
+    await inbox.gets(path="/ping")
+    monkeypatch.setenv("COLLECT_SECRET_KEY__HOSTS", "example.org")
+    assert await collect("alert test am") == 1
+
+
+@pytest.mark.usefixtures("inbox")
+async def test_mail_arrives_but_no_password_travels_without_tls(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mails: asyncio.Queue[bytes] = asyncio.Queue()
+
+    async def smtp(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        answers = {b"ehlo": b"250-hello\r\n250 AUTH PLAIN", b"auth": b"235 ok", b"quit": b"221 bye"}
+        with closing(writer):
+            writer.write(b"220 hello\r\n")
+            async for line in reader:
+                if line.lower().startswith(b"data"):
+                    writer.write(b"354 go on\r\n")
+                    mails.put_nowait(await reader.readuntil(b"\r\n.\r\n"))
+                writer.write(answers.get(line[:4].lower(), b"250 ok") + b"\r\n")
+
+    monkeypatch.setenv("COLLECT_SECRET_KEY", "sesame")
+    async with await asyncio.start_server(smtp, "127.0.0.1", 0) as server:
+        url = f"smtp://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        mail = {"kind": "email", "url": url, "from": "a@x.test", "to": ["b@x.test"], "tenant": "post"}
+        login = {**mail, "user": "me", "password": {"secret": "KEY"}, "tenant": "nobody"}
+        await configure(client, {"receivers.mail": mail, "receivers.login": login})
+        assert await collect("alert send 'Zürich\nBcc: c@x.test' --tenant post") == 0
+        got = email.message_from_bytes(await asyncio.wait_for(mails.get(), 60), policy=email.policy.default)
+        assert (got["Subject"], got["Bcc"]) == ("[firing] post: Zürich Bcc: c@x.test", None)
+        assert await collect("alert test login") == 1
+
+
+@pytest.mark.usefixtures("client")
+async def test_the_settings_of_the_guide_are_accepted() -> None:
+    lines = re.findall(r"^collect (config set .*)", (ROOT / "docs" / "alerts.md").read_text(), re.MULTILINE)
+    assert {await collect(f"{line} --plan") for line in lines} == {0}
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "error"),
+    [
+        ("receivers.x", {"url": "ftp://x"}, "must begin with http"),
+        ("receivers.x", {"url": "http://me:sesame@x"}, "holds a password"),
+        ("receivers.x", {"kind": "email", "url": "smtp://x"}, "needs addresses"),
+        ("rules.x", {"metric": "lag"}, "needs one bound"),
+        ("rules.x", {"metric": "lag", "above": "soon"}, "is not a duration"),
+    ],
+)
+async def test_a_wrong_setting_is_refused(client: Client, key: str, value: Any, error: str) -> None:
+    with pytest.raises(ProblemError, match=error):
+        await configure(client, {key: value})

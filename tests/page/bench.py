@@ -1,0 +1,46 @@
+"""How soon each view is ready in a mesh of three with a million finished tasks: `make bench-page`."""
+
+import asyncio
+import tempfile
+import time
+from pathlib import Path
+from statistics import median
+
+from node.client.client import encode
+from tests.page.browser import browser
+from tests.scenarios.mesh import Mesh, until
+from tests.scenarios.test_alerts import PATIENT
+
+TASKS, BATCH = 1_000_000, 20_000
+LINE = encode({"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}) + b"\n"
+VIEWS = {"": "Why tasks failed", "tasks": "Next page", "nodes": "Drain", "alerts": "Receivers"}
+
+
+async def main(folder: Path) -> None:
+    async with Mesh(folder, place=lambda _: PATIENT) as mesh, mesh.nodes[0].client() as client:
+
+        async def done() -> bool:
+            return (await client.cluster()).tasks.get("succeeded") == TASKS
+
+        for _ in range(TASKS // BATCH):
+            await client.submit_batch(LINE * BATCH)
+        await until(done, "all tasks have ended", 600, 1)
+        async with browser(folder / "browser") as tab:
+            await tab.do(
+                "Page.navigate", url=f"{mesh.nodes[0].url}/#code={(await client.session_code()).code}"
+            )
+            await tab.sees("Sign out")
+            for view, text in VIEWS.items():
+                seconds = []
+                for _ in range(5):
+                    await tab.do("Page.navigate", url="about:blank")
+                    began = time.monotonic()
+                    await tab.do("Page.navigate", url=f"{mesh.nodes[0].url}/#/{view}")
+                    await tab.sees(text)
+                    seconds.append(time.monotonic() - began)
+                print(f"#/{view:8} median {median(seconds):.2f} s, best {min(seconds):.2f} s")
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as made:
+        asyncio.run(main(Path(made)))

@@ -1,0 +1,50 @@
+"""One message for 200 failed tasks, although the node that sends it is killed."""
+
+from pathlib import Path
+
+import pytest
+
+from node.client.alerts import Silence
+from node.client.client import encode
+from tests.node.services.alerts.inbox import configure, firing, listening
+from tests.scenarios.mesh import Mesh, Place
+
+pytestmark = pytest.mark.processes
+PATIENT = Place(flags=("--profile", "lan"))
+"""A busy host must not make a node look dead: two nodes would send then."""
+FAILING = {
+    "source": {"plugin": "bench", "records": 1},
+    "sink": {"plugin": "discard"},
+    "expect": {"records": 2},
+}
+
+
+async def test_a_successor_sends_one_marked_repeat(tmp_path: Path) -> None:
+    async with Mesh(tmp_path, place=lambda _: PATIENT) as mesh, listening() as inbox:
+        sender, witness, _ = sorted(mesh.nodes, key=lambda node: node.id)
+        async with witness.client() as client:
+            silence = await client.request("POST", "/v1/silences", Silence, body=encode({"expires": "1h"}))
+            receiver = {"url": inbox.url, "tenant": "default"}
+            await configure(client, {"wait": 2, "resolve_after": "1h", "receivers.ops": receiver})
+            await client.submit_batch(b"\n".join(encode({**FAILING, "name": f"t{n}"}) for n in range(200)))
+            await firing(client, "200 tasks failed")
+            assert inbox.requests == []
+
+            inbox.answering.clear()
+            await client.request("DELETE", f"/v1/silences/{silence.id}", Silence)
+            await inbox.gets("200 tasks failed")
+            await sender.kill()
+            inbox.answering.set()
+
+            await firing(client, "is dead")
+            await inbox.gets("tasks failed", count=2)
+            for text in ("a later round", "another round"):
+                await client.request(
+                    "POST", "/v1/alerts", dict, body=encode({"text": text, "tenant": "default"})
+                )
+                await inbox.gets(text)
+    notes = [body["commonAnnotations"] for body in inbox.bodies("tasks failed")]
+    assert [(note["count"], note.get("repeat")) for note in notes] == [
+        ("200", None),
+        ("200", "may be a repeat"),
+    ]
