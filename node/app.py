@@ -226,6 +226,7 @@ class App:
             alert_log=alert_log,
             refused=self._refused,
             notices=self._notices,
+            plugins_of=runner.plugins_of,
             plugin_counts=runner.metrics,
         )
         await self._open(life, host, web)

@@ -874,3 +874,19 @@ class Event(msgspec.Struct, kw_only=True, frozen=True):
     id: str
     kind: str
     data: dict[str, Any]
+
+
+class Deletion(msgspec.Struct, kw_only=True):
+    """What retention or an erasure has deleted of one task, or of the `tasks` of one bulk submit.
+
+    `plan`: it was only counted. `problem`: why some of it may still be there.
+    """
+
+    task: str | None = None
+    name: str | None = None
+    tenant: str | None = None
+    tasks: int = 0
+    records: int = 0
+    dead_letters: int = 0
+    plan: bool = False
+    problem: str | None = None

@@ -19,6 +19,8 @@ from node.api.route import Route
 from node.config.config import Config
 from node.config.setting import Setting
 from node.core.machine import Core
+from node.core.protocol.jobs import Job
+from node.execution.plugins import JobPlugins
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
 from node.membership.membership import Membership
@@ -89,6 +91,8 @@ class Host:
     notices: Callable[[], Iterable[str]]
     plugin_counts: Callable[[], Mapping[str, Mapping[str, int]]]
     """Plugin -> what it counts -> the sum since this node started."""
+    plugins_of: Callable[[Job], JobPlugins]
+    """The plugins of a task, for work outside of its runs."""
     services: "list[Service]" = dataclasses.field(default_factory=list)
 
     @property

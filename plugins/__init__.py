@@ -8,6 +8,7 @@
     formats    reads dates and numbers that are not in the standard form
     digits     reads and writes JSON without losing digits of numbers
     selection  chooses the records of a range or after a cursor, and counts the others
+    erasure    says which stored records a sink is to delete
     tree       opens files below a root, so that no link leads out of it
     net        decides which network addresses plugins may connect to
     messages   reads a message of a queue as a record

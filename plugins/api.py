@@ -487,6 +487,8 @@ class Sink(Protocol):
                       and `open` restores it. The cursor of an incremental task then stays exact after a takeover
         check(batch)  async; raises the same RecordError as `write` but stores nothing. After a takeover the node uses
                       it to report the records that were refused before
+        erase(which)  async, without `open`; deletes the stored records that a `plugins.erasure.Erasure` names, and
+                      returns their number. Retention and `collect erase` need it
     """
 
     effect: Effect

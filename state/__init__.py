@@ -7,6 +7,7 @@
     index        finds the facts about a batch, a task or a run
     entries      the records that the index fills
     merge        computes the state of a task from all its facts
+    erased       takes the records of erased dead letters out of facts
     coverage     arithmetic of ranges: gaps and overlaps
     portions     splits a list into messages of a limited size
     snapshot     what is left of a ledger after compaction

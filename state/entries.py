@@ -11,6 +11,8 @@ from pyroaring import BitMap
 from state.envelope import SegmentId, Writer
 from state.facts import Ended, Group, Letter, Part, Plan, Progress, RunFact, Wish
 
+_NONE = frozenset[str]()
+
 
 class RunFacts:
     """All facts about one run, by author where authors may differ."""
@@ -29,9 +31,11 @@ class RunFacts:
 class TaskFacts:
     """The facts about one task, except its spec and a first run that ended without incident."""
 
-    __slots__ = ("runs", "wishes")
+    __slots__ = ("erased", "runs", "wishes")
 
     def __init__(self) -> None:
+        self.erased: frozenset[str] = _NONE
+        """Ids of dead letters."""
         self.wishes: list[Wish] = []
         self.runs: dict[str, RunFacts] = {}
 

@@ -11,7 +11,7 @@ MessagePack array of the struct named beside the key. New fields are added at th
     q|batch|index|run|writer          Progress      the running shards as this steward saw them
     d|batch|index|run|writer|n        Finished      shards that ended (immutable)
     l|batch|index|run|writer|n        Letters       dead letters (immutable)
-    x|batch|index|run|writer|n        Cleared       dead letters that were replayed with success (immutable)
+    x|batch|index|run|writer|n        Cleared       dead letters that were replayed or erased (immutable)
     e|writer                          StewardClaim  this writer is the slot's steward
 """
 
@@ -275,7 +275,10 @@ class Letters(Fact, frozen=True, array_like=True):
 
 
 class Cleared(Fact, frozen=True, array_like=True):
+    """erased: the letters were not replayed. They leave the list at once, and their records are deleted."""
+
     ids: list[str]
+    erased: bool = False
 
 
 class StewardClaim(Fact, frozen=True, array_like=True):

@@ -105,6 +105,8 @@ class Index:
                 known_letter = run.letters.get(letter.id)
                 if known_letter is None or _letter_order(known_letter) < _letter_order(letter):
                     run.letters[letter.id] = letter
+        elif isinstance(fact, Cleared) and fact.erased:
+            batch.task(index).erased |= set(fact.ids)
         elif isinstance(fact, Cleared):
             run.cleared.update(fact.ids)
 

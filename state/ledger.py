@@ -16,6 +16,7 @@ from state import facts as model
 from state.document import Document, Item, Malformed, Shape, inspect
 from state.entries import Batch
 from state.envelope import VERSION, BadEnvelope, Envelope, SegmentId, Writer
+from state.erased import without_erased
 from state.index import UNREADABLE, Index, specs_in
 from state.portions import in_portions
 from state.snapshot import OVERWRITTEN, Base, Kept, batch_of
@@ -253,7 +254,15 @@ class Ledger:
         return rows
 
     def _newest(self) -> Iterable[tuple[str, bytes]]:
-        """Every key once, with its newest value."""
+        """Every key once, with its newest value. The records of erased dead letters are left out."""
+        erased: dict[str | None, set[tuple[int, str]]] = {}
+        for name, batch in self.batches.items():
+            erased[name] = {(index, letter) for index, task in batch.tasks.items() for letter in task.erased}
+        for key, value in self._stored():
+            letters = erased.get(batch_of(key)) if key[:1] in "lw" else None
+            yield key, without_erased(key, value, letters) if letters else value
+
+    def _stored(self) -> Iterable[tuple[str, bytes]]:
         for key, value in self._kept.items():
             if key not in self._places or self._places[key].segment is None:
                 yield key, value

@@ -215,7 +215,7 @@ def letters_of(task: TaskFacts, replay: str = "") -> list[tuple[str, Letter]]:
     as published.
     """
     runs = [run for name, run in task.runs.items() if run.cleared and (name == replay or _published(run))]
-    cleared = {i for run in runs for i in run.cleared}
+    cleared = {i for run in runs for i in run.cleared} | task.erased
     return [
         (name, run.letters[i])
         for name, run in sorted(task.runs.items())

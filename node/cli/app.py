@@ -33,6 +33,8 @@ COMMANDS = {
     "move": "move:move",
     "compare": "move:compare",
     "restore": "restore:restore",
+    "retention": "retention:retention",
+    "erase": "retention:erase",
     "top": "mesh:top",
     "open": "page:open_page",
     "cluster": "mesh:cluster",

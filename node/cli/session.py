@@ -46,7 +46,7 @@ Output = Annotated[Format, Parameter(name=["-o", "--output"], help="Output forma
 DEFAULT = Endpoint()
 
 
-def call(endpoint: Endpoint, work: Callable[["Client"], Awaitable[T]]) -> T:
+def call(endpoint: Endpoint, work: Callable[["Client"], Awaitable[T]], *, timeout: float | None = None) -> T:
     """Run `work` with a client. Raises Failure if the mesh refuses (exit code 1), a value is invalid (2), or no
     node answers (4).
     """
@@ -54,8 +54,9 @@ def call(endpoint: Endpoint, work: Callable[["Client"], Awaitable[T]]) -> T:
 
     async def run() -> T:
         from node.client.client import Client
+        from node.client.connection import TIMEOUT
 
-        async with Client(aim.urls, aim.token) as client:
+        async with Client(aim.urls, aim.token, timeout=timeout or TIMEOUT) as client:
             return await work(client)
 
     from node.client.client import ProblemError, Unreachable

@@ -203,6 +203,9 @@ class Runner:
         """The process ids of the workers."""
         return self._pool.processes()
 
+    def plugins_of(self, job: Job) -> JobPlugins:
+        return JobPlugins(job, self._host)
+
     async def start(self) -> None:
         """Start the timer that checks deadlines. Worker processes start on first use."""
         self._timer = asyncio.get_running_loop().call_later(TICK, self._tick)

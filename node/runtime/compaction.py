@@ -194,6 +194,21 @@ class Compactor:
 
         self.storage.run_on_log_thread(self.batches.archive.commit, done)
 
+    def renew_log(self) -> None:
+        """Begin a new log file, and compact all slots soon. Then deleted data leaves the disk. Raises OSError."""
+        storage, last = self.storage, max(self.storage.log.files())
+
+        def work() -> None:
+            with contextlib.suppress(OSError):  # on a full disk, the work that frees space must not wait
+                storage.log.leave(last)
+            self.batches.archive.empty_journal()
+
+        def done() -> None:
+            self._early.update((slot, 0.0) for slots in storage.places.oldest().values() for slot in slots)
+            storage.trim()
+
+        storage.run_on_log_thread(work, done)
+
     def _expire(self) -> None:
         """Delete batches whose retention is over."""
         before = int(self.core.table.wall_ms - self.pace.retention * 1000)

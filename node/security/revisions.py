@@ -97,6 +97,7 @@ class Revisions(Commons[Revision]):
 
     name, about = "settings", "settings"
     kind = Revision
+    backed_up = True
     most = MAX_NUMBER
     ordered: Sequence[Revision] = ()
 

@@ -15,6 +15,7 @@ from node.services.locks.service import LockService
 from node.services.metrics.service import Metrics
 from node.services.page.service import Page
 from node.services.resources.service import Resources
+from node.services.retention.service import Retention
 from node.services.secrets.service import SecretService
 from node.services.settings.service import SettingService
 from node.services.stores.service import Stores
@@ -36,6 +37,7 @@ SERVICES: tuple[type[Service], ...] = (
     Stores,
     Verify,
     Backup,
+    Retention,
     Doctor,
     Metrics,
     HistoryService,

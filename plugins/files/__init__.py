@@ -21,6 +21,7 @@
     parts        files that are being written
     partitions   distributes records over folders by the values of their fields
     commits      the commit chain of each shard
+    erasing      takes records out of parts
     manifest     decides which runs are the published result
     store        where sinks write: a folder below a root
     address      what a path names: files below a root, a bucket, a URL

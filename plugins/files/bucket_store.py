@@ -1,7 +1,7 @@
 """Where file sinks write in a bucket. Objects appear whole, and of several creators of a name exactly one succeeds.
 
 Requests take their time, so `look` lists everything at once, and commit records are kept in memory once they are read:
-they never change. A folder exists if it has an object; `make_folder` creates one with the name MARK.
+they are read only once. A folder exists if it has an object; `make_folder` creates one with the name MARK.
 """
 
 import contextlib
@@ -99,6 +99,7 @@ class BucketStore:
         return True
 
     def replace(self, name: str, data: bytes) -> None:
+        self._read.pop(name, None)
         self._put(name, data)
 
     def aside(self, data: bytes) -> str:

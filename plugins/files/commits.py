@@ -9,7 +9,7 @@ exactly one commits. The chain of a shard starts at null. Each record's `to` nam
 is the shard's position.
 
 A *seal* is a record without `to`. Publishing a run puts a seal at the end of each chain. A sealed chain never
-changes.
+grows.
 """
 
 import hashlib
@@ -43,7 +43,7 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True, rename={"from_": "from"}
     """One record of a chain. `parts`: the files with its records.
 
     `columns`: the columns of a CSV part. `high`: the highest value so far of the field that becomes the task's
-    cursor.
+    cursor. `erased`: how many records were taken out of the parts later.
     """
 
     version: int = 1
@@ -58,10 +58,11 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True, rename={"from_": "from"}
     columns: list[str] = []
     high: Any = None
     token: Token = (0, "", 0)
+    erased: int = 0
 
     @property
     def records(self) -> int:
-        return sum(part.records for part in self.parts)
+        return self.erased + sum(part.records for part in self.parts)
 
 
 class Opened(msgspec.Struct, frozen=True, kw_only=True):
@@ -140,6 +141,10 @@ class Chain:
         Raises FileNotFoundError if the run was removed.
         """
         return self._store.create(self._record(commit.from_), msgspec.json.encode(commit))
+
+    def change(self, commit: Commit) -> None:
+        """Replace a record; see `plugins.files.erasing`."""
+        self._store.replace(self._record(commit.from_), msgspec.json.encode(commit))
 
     def seal(self, task: str, run: str, generation: int) -> list[Commit]:
         """Seal the chain, so that it never changes again. Returns its commits without the seal."""

@@ -17,7 +17,8 @@ from typing import Annotated, Any, Literal
 
 from plugins.api import Position, Record, RecordError, SinkContext
 from plugins.digits import to_json
-from plugins.files.csv_reader import CsvReader
+from plugins.erasure import Erasure
+from plugins.files.csv_reader import WIDEST, CsvReader
 from plugins.files.dialect import CsvOptions
 from plugins.files.lines import blocks, cuts, line_cuts, targets, whole_lines
 from plugins.files.parts import Part
@@ -162,6 +163,23 @@ class CsvSink(FileSink):
                     for row in itertools.islice(rows, 2000)
                 ]:
                     file.write(self._lines(some))
+
+    def _sift(self, erasure: Erasure, name: str, rest: Part | None) -> int:
+        found = 0
+        csv.field_size_limit(WIDEST)
+        with self._store.open(name) as part, io.TextIOWrapper(part, "utf-8", newline="") as text:
+            rows = csv.reader(text, delimiter=self._options.delimiter)
+            if erasure.field not in (columns := next(rows, [])):
+                return 0
+            at = columns.index(erasure.field)
+            if rest is not None:
+                rest.add(self._lines([columns]), 0)
+            while some := list(itertools.islice(rows, 2000)):
+                kept = [row for row in some if not erasure.matches(row[at])]
+                found += len(some) - len(kept)
+                if rest is not None:
+                    rest.add(self._lines(kept), len(kept))
+        return found
 
     def _header(self, name: str) -> tuple[list[str], bytes]:
         """The columns of a part, and the bytes that name them."""

@@ -12,7 +12,9 @@ import msgspec
 
 from plugins.api import Record, RecordError
 from plugins.digits import are_many, exact
+from plugins.erasure import Erasure
 from plugins.files.line_source import LineCollector, LineReader, lines_of
+from plugins.files.parts import Part
 from plugins.files.places import Unit
 from plugins.files.sink import FileSink, FileSinkOptions
 from plugins.files.source import Chunk, FileOptions
@@ -100,3 +102,13 @@ class JsonlSink(FileSink):
                 except (TypeError, ValueError, OverflowError) as error:
                     raise RecordError(record, f"cannot be written as JSON: {error}", code="json") from None
             raise
+
+    def _sift(self, erasure: Erasure, name: str, rest: Part | None) -> int:
+        found = 0
+        with self._store.open(name) as file:
+            for line in file:
+                if erasure.matches(_decoder_exactly.decode(line).get(erasure.field)):
+                    found += 1
+                elif rest is not None:
+                    rest.add(line, 1)
+        return found

@@ -7,6 +7,7 @@ and commit records may be deleted. An incomplete run that replaces earlier ones 
 complete.
 """
 
+from collections import Counter
 from typing import Any
 
 import msgspec
@@ -89,4 +90,9 @@ def manifest(task: str, verdict: Verdict, chains: list[list[Commit]]) -> bytes:
         "complete": verdict.complete,
         "parts": parts,
     }
+    erased = Counter[str]()
+    for commits in listed:
+        erased[commits[0].run] += sum(commit.erased for commit in commits)
+    if erased.total():
+        content["erased"] = dict(+erased)
     return msgspec.json.format(msgspec.json.encode(content), indent=1) + b"\n"

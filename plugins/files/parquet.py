@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from plugins import ordering
 from plugins.api import Batch, Permanent, Position, Record, RecordError, SinkContext
 from plugins.digits import to_json
+from plugins.erasure import Erasure
 from plugins.files.casts import Type
 from plugins.files.commits import PartFile
 from plugins.files.lines import cuts, targets
@@ -467,6 +468,30 @@ class ParquetSink(FileSink):
 
     def _new_part(self, visible: str) -> Part:
         return ParquetPart(self._store, visible, self._schema)
+
+    def _sift(self, erasure: Erasure, name: str, rest: Part | None) -> int:
+        import pyarrow as pa
+        import pyarrow.parquet as pq
+
+        found = 0
+        with contextlib.ExitStack() as life:
+            file = pq.ParquetFile(
+                life.enter_context(pa.PythonFile(self._store.open(name), "r")), pre_buffer=False
+            )
+            if erasure.field not in file.schema_arrow.names:
+                return 0
+            if rest is not None:
+                writer = life.enter_context(
+                    pq.ParquetWriter(_Output(rest), file.schema_arrow, compression="zstd")
+                )
+            for number in range(file.num_row_groups):
+                table = file.read_row_group(number, columns=[erasure.field] if rest is None else None)
+                kept = [not erasure.matches(value) for value in table[erasure.field].to_pylist()]
+                found += kept.count(False)
+                if rest is not None and any(kept):
+                    writer.write_table(table.filter(kept))
+                    rest.records += sum(kept)
+        return found
 
     def _join(self, parts: Sequence[str], file: NewFile) -> None:
         """The rows of all parts with the columns of all parts."""

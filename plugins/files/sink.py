@@ -26,6 +26,7 @@ publish joins the parts into the file.
 """
 
 import asyncio
+import functools
 import re
 import secrets
 import threading
@@ -47,6 +48,7 @@ from plugins.api import (
     RunSummary,
     SinkContext,
 )
+from plugins.erasure import Erasure
 from plugins.files.address import check_address, hosts_of, is_url, store_of
 from plugins.files.bucket import S3
 from plugins.files.commits import (
@@ -67,6 +69,7 @@ from plugins.files.commits import (
     same,
     with_marker,
 )
+from plugins.files.erasing import erase_in
 from plugins.files.manifest import Verdict, judge, manifest, order_of
 from plugins.files.partitions import Partitions, check_partition
 from plugins.files.parts import Part, relieve
@@ -175,6 +178,10 @@ class FileSink:
     async def publish(self, run: RunSummary) -> None:
         await asyncio.to_thread(self._publish, run)
 
+    async def erase(self, erasure: Erasure) -> int:
+        with disk_errors(self._where):
+            return await asyncio.to_thread(self._erase, erasure)
+
     async def shutdown(self) -> None:
         await asyncio.to_thread(self._close)
 
@@ -182,6 +189,10 @@ class FileSink:
 
     def _encode(self, records: Sequence[Record]) -> Any:
         """The records in the format of the file. Raises RecordError."""
+        raise NotImplementedError
+
+    def _sift(self, erasure: Erasure, name: str, rest: Part | None) -> int:
+        """See `plugins.files.erasing.Sift`."""
         raise NotImplementedError
 
     def _new_part(self, visible: str) -> Part:
@@ -353,6 +364,29 @@ class FileSink:
     def _superseded(self) -> Permanent:
         self._discard()
         return Permanent(f"run {self._context.run} was replaced by a newer one", code="superseded")
+
+    # ---- erasing
+
+    def _erase(self, erasure: Erasure) -> int:
+        store, sift = self._store, functools.partial(self._sift, erasure)
+        if (owner := store.read(OWNER)) is None or msgspec.json.decode(
+            owner, type=Owner
+        ).task != erasure.task:
+            return 0
+        store.look()
+        chains = [chain for run in runs(store) for chain in chains_of(store, run.run)]
+        count = sum(erase_in(store, chain, sift, plan=erasure.plan) for chain in chains)
+        shown: list[Marker] = []
+        while not erasure.plan and (done := markers(store)) != shown:  # a run may be published meanwhile
+            verdict, published, content = self._result(erasure.task, done)
+            if self._file and (shown or self._needs_file(content)):
+                while not self._beside.move(self._joined(published), self._file):
+                    pass  # another node has tidied up
+            self._reveal(part for chain in published for commit in chain for part in commit.parts)
+            spare, shown = store.aside(content), done
+            self._apply(erasure.task, verdict, published, content, spare)
+            store.remove([spare])
+        return count
 
     # ---- publishing
 

@@ -9,6 +9,8 @@ transactions: there the position follows the batch, and after a crash the batch 
 Positions are in the collection `_collect_positions`, one document for each shard.
 """
 
+import contextlib
+import datetime as dt
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -28,6 +30,7 @@ from plugins.api import (
     RunSummary,
     SinkContext,
 )
+from plugins.erasure import Erasure
 from plugins.mongodb.connection import Mongo, MongoOptions, explained
 from plugins.mongodb.staging import POSITIONS, Staging, publish
 from plugins.mongodb.values import ENCODING, Kind, typed
@@ -122,6 +125,17 @@ class MongoSink:
     async def publish(self, run: RunSummary) -> None:
         with explained(self._options):
             await publish(await self._mongo.collection(), run)
+
+    async def erase(self, erasure: Erasure) -> int:
+        """Only what is published."""
+        if erasure.field.startswith("$"):  # an operator, which may match every document
+            return 0
+        wanted = {"$or": [{erasure.field: condition} for condition in _conditions(erasure)]}
+        with explained(self._options):
+            target = await self._mongo.collection()
+            if erasure.plan:
+                return await target.count_documents(wanted)
+            return (await target.delete_many(wanted)).deleted_count
 
     async def shutdown(self) -> None:
         self._steps.take()
@@ -227,3 +241,20 @@ class MongoSink:
 
 def encoded(value: Any) -> str:
     return msgspec.json.encode(value, order="deterministic").decode()
+
+
+def _conditions(erasure: Erasure) -> list[dict[str, Any]]:
+    """A value may be stored as text, or with a type of its own."""
+    if erasure.before:
+        return [
+            {"$lt": dt.datetime.fromisoformat(erasure.before)},
+            {"$lt": erasure.day, "$regex": r"^\d{4}-\d\d-\d\d"},
+        ]
+    values: list[Any] = list(erasure.values)
+    for text in erasure.values:
+        with contextlib.suppress(ValueError):
+            values += [int(text)] if str(int(text)) == text and int(text).bit_length() < 64 else []
+        for kind in ("id", "uuid"):
+            with contextlib.suppress(ValueError):
+                values += typed({"value": text}, {"value": kind}, {}).values()
+    return [{"$in": values}]

@@ -22,9 +22,10 @@ from plugins.api import (
     SinkContext,
 )
 from plugins.digits import to_json
+from plugins.erasure import Erasure
 from plugins.options import InvalidOption, about
 from plugins.redis.connection import Connection, RedisOptions, explained
-from plugins.redis.values import packed
+from plugins.redis.values import packed, text
 from plugins.steps import Step, Steps
 
 if TYPE_CHECKING:
@@ -115,6 +116,21 @@ class RedisSink:
 
     async def publish(self, run: RunSummary) -> None:
         """Records are visible from their commit on."""
+
+    async def erase(self, erasure: Erasure) -> int:
+        if (template := self._options.hash) is None:
+            raise Permanent("it cannot delete from a list or a stream; ask those who read it", code="plugin")
+        found = set()
+        with explained(self._options):
+            redis: Any = await self._connection.redis()
+            pattern = _FIELD.sub("*", re.sub(r"[*?\[\\]", r"\\\g<0>", template))
+            async for key in redis.scan_iter(pattern, count=1000, _type="hash"):
+                value = None if key.startswith(b"_collect:") else await redis.hget(key, erasure.field)
+                if value is not None and erasure.matches(text(value)):
+                    found.add(key)
+                    if not erasure.plan:
+                        await redis.delete(key)
+        return len(found)
 
     async def shutdown(self) -> None:
         self._steps.take()

@@ -95,6 +95,8 @@ class Database(abc.ABC):
     """The same, but others may lock the rows in this way too."""
     longest: ClassVar[int] = 1000
     """Bytes of the name of a table or column."""
+    exact_text: ClassVar[str] = "CAST({} AS TEXT)"
+    """A column as text in which case and accents count."""
     table_options: ClassVar[str] = ""
     """The end of CREATE TABLE."""
     any_conflict: ClassVar[bool] = False

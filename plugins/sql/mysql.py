@@ -125,6 +125,7 @@ class Mysql(Database):
     """`connect` first."""
 
     name = "MySQL"
+    exact_text = "CAST(CAST({} AS CHAR) AS BINARY)"
     longest = 64
     share = " LOCK IN SHARE MODE"
     table_options = " CHARACTER SET utf8mb4"

@@ -160,7 +160,8 @@ class Publisher:
     async def _clean_up(self) -> None:
         """Drop the staging tables that nobody needs, and forget older runs.
 
-        The positions of shards whose records were never published stay, as NULL. `_refuse_late` needs them.
+        The positions of shards whose records were never published stay, as NULL. `_refuse_late` needs them. The last
+        mention of each table stays too, for erasures.
         """
         mine = age((0, self._run.run))
         older = set()
@@ -176,4 +177,5 @@ class Publisher:
                     where = f"UPDATE {{table}} SET position = NULL WHERE published = {HELD} AND records > 0"
                     await self._state.change(POSITIONS, where, run=run)
                 await self._state.change(POSITIONS, "DELETE FROM {table} WHERE position IS NOT NULL", run=run)
-                await self._state.change(TABLES, "DELETE FROM {table} WHERE 1 = 1", run=run)
+                for (name,) in await self._state.rows(TABLES, "name", run=self._run.run):
+                    await self._state.change(TABLES, "DELETE FROM {table} WHERE 1 = 1", run=run, name=name)

@@ -25,10 +25,12 @@ from plugins.api import (
     RunSummary,
     SinkContext,
 )
+from plugins.erasure import Erasure
 from plugins.options import InvalidOption, about
 from plugins.sql.columns import Fitter
 from plugins.sql.connection import SqlOptions, connected, paths
 from plugins.sql.database import Database
+from plugins.sql.erasing import erase
 from plugins.sql.kinds import KINDS, base
 from plugins.sql.publish import Publisher
 from plugins.sql.state import HELD, SHOWN, State, Stored, encoded
@@ -170,6 +172,9 @@ class SqlSink:
     async def publish(self, run: RunSummary) -> None:
         db = await self._connected(run.task)
         await Publisher(db, self._state, self._fitter, run, self._options.gone).publish()
+
+    async def erase(self, erasure: Erasure) -> int:
+        return await erase(await self._connected(erasure.task), self._state, self._fitter, erasure)
 
     async def shutdown(self) -> None:
         self._pending = {}

@@ -100,11 +100,14 @@ def sound(sum_: bytes, computed: bytes) -> None:
 
 
 def merged(mine: Row, theirs: Row) -> Row:
-    """Combines the facts of two rows. If both have a key, the newer value counts."""
+    """Combines the facts of two rows. If both have a key, the newer value counts, then the shorter one.
+
+    Values of one age differ only by what was erased.
+    """
     facts = {fact.key: fact for fact in unpacked(mine.data)}
     for fact in unpacked(theirs.data):
         known = facts.get(fact.key)
-        if known is None or known.seq < fact.seq:
+        if known is None or (known.seq, len(fact.value)) < (fact.seq, len(known.value)):
             facts[fact.key] = fact
     later = max(mine, theirs, key=lambda row: row.ended_ms)
     return msgspec.structs.replace(later, data=packed([facts[key] for key in sorted(facts)]))
@@ -139,6 +142,7 @@ class Archive:
         connection.text_factory = readable
         connection.execute("pragma journal_mode=wal")
         connection.execute("pragma synchronous=full")
+        connection.execute("pragma secure_delete=on")
         return connection
 
     def _begin(self) -> None:
@@ -246,6 +250,11 @@ class Archive:
             self._writer.execute("delete from archived where lasting = 0 and ended_ms < ?", (before_ms,))
         except sqlite3.Error as error:
             raise OSError(f"{self.path}: {error}") from None
+
+    def empty_journal(self) -> None:
+        """The journal of SQLite holds old pages. Call it on the log's thread."""
+        with contextlib.suppress(sqlite3.Error):
+            self._writer.execute("pragma wal_checkpoint(truncate)").fetchall()
 
     def discount(self, slot: int, row: Row, sign: int) -> None:
         """Adds (1) or removes (-1) the row's tasks in `counts`. While a batch is back in memory, its tasks are

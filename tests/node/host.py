@@ -145,6 +145,7 @@ async def host_of(
                 alert_log=AlertLog(),
                 refused=lambda: 0,
                 notices=tuple,
+                plugins_of=cast(Any, None),  # a desk runs no plugins
                 plugin_counts=dict,
             )
         finally:

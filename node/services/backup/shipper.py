@@ -239,8 +239,9 @@ class Shipper:
 
 
 def _equal(mine: Kept, restored: Kept | None) -> bool:
-    """Two versions of the program may encode one fact differently."""
+    """Two versions of the program may encode one fact differently. The backup still has erased dead letters."""
     return restored is not None and (
         mine.value == restored.value
+        or (mine.key[0] in "lw" and len(mine.value) < len(restored.value))
         or model.decode(mine.key, mine.value) == model.decode(mine.key, restored.value)
     )

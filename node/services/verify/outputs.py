@@ -66,7 +66,7 @@ def check(store: Store, task: str, *, deep: bool, repair: bool) -> dict[str, Any
     parts = found.get("parts", [])
     problems += [problem for part in parts if (problem := _part(store, part, deep=deep)) is not None]
     problems += _extra(store, {part["file"] for part in parts})
-    runs: dict[str, int] = dict.fromkeys(found.get("runs", []), 0)
+    runs: dict[str, int] = dict.fromkeys(found.get("runs", []), 0) | found.get("erased", {})
     for part in parts:
         runs[part["run"]] = runs.get(part["run"], 0) + part["records"]
     size = sum(part["bytes"] for part in parts)

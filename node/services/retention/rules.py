@@ -1,0 +1,39 @@
+"""How long the things of a tenant or a task are kept."""
+
+from collections.abc import Mapping
+
+import msgspec
+
+from node.config.setting import Setting
+from node.schema import Seconds
+
+
+class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """What is absent is kept. `tasks` counts from their end, `records` from the time in their `field`.
+
+    `plan`: only report what the rule would delete.
+    """
+
+    tasks: Seconds | None = None
+    dead_letters: Seconds | None = None
+    records: Seconds | None = None
+    field: str = ""
+    plan: bool = False
+
+
+def _check(rule: Rule) -> None:
+    if (rule.records is None) == bool(rule.field):
+        raise ValueError('needs both records and field, such as {records = "90d", field = "created_at"}')
+    if 0 in (rule.tasks, rule.dead_letters, rule.records):
+        raise ValueError("0 would delete everything at once; to keep something for ever, leave it out")
+
+
+RULES: Setting[Rule | None] = Setting(
+    "retention.*", Rule, None, "How long the things of TENANT or of TENANT:TASK are kept.", check=_check
+)
+
+
+def rule_of(rules: Mapping[str, Rule | None], tenant: str, name: str | None) -> Rule | None:
+    """The rule of a task replaces that of its tenant."""
+    own = (f"{tenant}:{name}", f"{tenant}:{name.partition('.')[0]}") if name else ()
+    return next((rules[key] for key in (*own, tenant) if key in rules), None)

@@ -1,0 +1,93 @@
+"""Has the sinks of a task delete records, on a node that could run the task."""
+
+import asyncio
+from typing import Any
+
+import msgspec
+
+from gossip.identity import NodeId
+from node.core.protocol.jobs import Job, JobKey
+from node.core.scheduling.task import LiveTask
+from node.execution.job import failure
+from node.execution.plugin_context import TaskLocks
+from node.execution.plugins import JobPlugins
+from node.problems import Refused
+from node.runtime.calls import NoAnswer
+from node.service import Host
+from plugins.api import Permanent
+from plugins.erasure import Erasure
+from sharding.ownership import NO_TOKEN
+
+LONGEST = 6 * 3600.0
+"""Seconds for one call. An erasure reads every file of a sink."""
+LOCK_WAIT = 60.0
+
+
+class SinkErasures:
+    def __init__(self, host: Host) -> None:
+        self._host = host
+
+    async def erase(self, task: LiveTask, erasure: Erasure) -> tuple[int, str | None]:
+        """The number of records, and why some may be left."""
+        core = self._host.core
+        able = [node for node, reasons in core.steward.leasing.refusals(task.needs).items() if not reasons]
+        if not able:
+            return 0, "no node has the roots, secrets and plugins of the task"
+        arguments = {
+            "tenant": task.tenant,
+            "spec": task.effective.raw,
+            "erasure": msgspec.to_builtins(erasure),
+        }
+        try:
+            count, problem = await long_call(
+                self._host, core.me if core.me in able else able[0], "erase", arguments
+            )
+        except (NoAnswer, Refused) as error:
+            return 0, str(error)
+        return count, problem
+
+    async def here(self, arguments: dict[str, Any]) -> tuple[int, str | None]:
+        erasure, tenant = msgspec.convert(arguments["erasure"], Erasure), arguments["tenant"]
+        job = Job(
+            key=JobKey(erasure.task, "erase", "publish"),
+            tenant=tenant,
+            spec=arguments["spec"],
+            token=NO_TOKEN,
+        )
+        plugins, locks = (
+            self._host.plugins_of(job),
+            TaskLocks(self._host.locks.answer, tenant, lambda: "an erasure"),
+        )
+        count, problem = 0, None
+        for index, table in enumerate(plugins.spec.sink):
+            try:
+                # Of two that rewrite one file, the later would bring back what the earlier has erased.
+                async with locks.hold(f"erase-{erasure.task}", wait=LOCK_WAIT):
+                    count += await _erase(plugins, index, erasure)
+            except Exception as error:  # noqa: BLE001 -- a plugin may raise anything
+                problem = failure(error, f"sink {table['plugin']}", plugins.secret_values).message
+        return count, problem
+
+
+async def _erase(plugins: JobPlugins, index: int, erasure: Erasure) -> int:
+    sink = await plugins.sink(index)
+    try:
+        if not hasattr(sink, "erase"):
+            raise Permanent("it cannot delete records; delete them where it has sent them", code="plugin")
+        return int(await sink.erase(erasure))
+    finally:
+        await sink.shutdown()
+
+
+async def long_call(host: Host, node: NodeId, operation: str, arguments: dict[str, Any]) -> Any:
+    """Waits while the node lives. Raises NoAnswer, Refused."""
+    ownership = host.core.ownership
+    member = ownership.members[node]
+    answer = asyncio.create_task(host.rpc.call(node, operation, arguments, timeout=LONGEST))
+    try:
+        while not (await asyncio.wait([answer], timeout=1.0))[0]:
+            if node not in ownership.live() or ownership.members[node].boot != member.boot:
+                raise NoAnswer(f"node {member.meta.name} stopped meanwhile; repeat the command")
+        return answer.result()
+    finally:
+        answer.cancel()

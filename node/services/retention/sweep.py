@@ -1,0 +1,202 @@
+"""Goes through the tasks of some slots, and deletes what the rules or an erasure name."""
+
+import asyncio
+import re
+import uuid
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from fnmatch import fnmatchcase
+from typing import Any
+
+import msgspec
+from structlog import get_logger
+
+from gossip.identity import NodeId
+from node.clock import wall_ms
+from node.core import user_facts
+from node.core.counts import batch_end
+from node.core.task_view import TaskReader, instant
+from node.problems import Refused, refuse
+from node.runtime.calls import NoAnswer, Routes
+from node.schema import Deletion
+from node.service import Host
+from node.services.retention.rules import RULES, Rule, rule_of
+from node.services.retention.sinks import SinkErasures, long_call
+from plugins.digits import text_of
+from plugins.erasure import Erasure
+from sharding.ids import TaskId
+from sharding.slots import slot_in
+from state import facts as model
+from state.facts import Cleared, Letter
+from state.ledger import CHUNK_BYTES
+from state.portions import in_portions
+from state.storage.archive import Rotten
+
+log = get_logger(__name__)
+
+
+class Order(msgspec.Struct, kw_only=True):
+    """With `field` and `values`: erase these records. Without: apply the rules. `task`: a name, an id or a pattern."""
+
+    tenant: str | None = None
+    task: str | None = None
+    field: str = ""
+    values: tuple[str, ...] = ()
+    plan: bool = False
+
+    def names(self, task: TaskId, tenant: str, name: str | None) -> bool:
+        """Whether it is about this task. The tasks of a bulk submit go by the id of the first."""
+        known = (str(task), name or "", (name or "").partition(".")[0])
+        return self.tenant in (None, tenant) and any(fnmatchcase(one, self.task or "*") for one in known)
+
+
+class Sweeps:
+    """`deleted`: kind of thing -> how many this node has deleted."""
+
+    def __init__(self, host: Host) -> None:
+        self._host, self._core, self._compactor = host, host.core, host.driver.compactor
+        self._sinks = SinkErasures(host)
+        self.operations = {"sweep": self._asked, "erase": self._sinks.here}
+        self.deleted = Counter(tasks=0, records=0, dead_letters=0)
+
+    async def everywhere(self, order: Order) -> list[Deletion]:
+        slots: dict[NodeId | None, list[int]] = {}
+        for region in Routes(self._core).regions():
+            for slot, steward in enumerate(self._core.stewards_in(region), slot_in(region, 0)):
+                slots.setdefault(steward, []).append(slot)
+        answers = await asyncio.gather(*(self._ask(node, some, order) for node, some in slots.items()))
+        return sorted(
+            (one for some in answers for one in some), key=lambda one: (one.tenant or "", one.name or "")
+        )
+
+    async def _ask(self, node: NodeId | None, slots: list[int], order: Order) -> list[Deletion]:
+        if node is None:
+            return [Deletion(problem="no node answers for some tasks; repeat the command later")]
+        try:
+            answer = await long_call(
+                self._host, node, "sweep", {"slots": slots, "order": msgspec.to_builtins(order)}
+            )
+        except (NoAnswer, Refused) as error:
+            return [Deletion(problem=str(error))]
+        return msgspec.convert(answer, list[Deletion])
+
+    async def _asked(self, arguments: dict[str, Any]) -> Any:
+        order = msgspec.convert(arguments["order"], Order)
+        return msgspec.to_builtins([one async for one in self.here(arguments["slots"], order)])
+
+    async def here(self, slots: list[int], order: Order) -> AsyncIterator[Deletion]:
+        """Tells of the batches in which it found something, and of all that the order names."""
+        rules = self._host.settings.all(RULES)
+        for task, tenant, name in self._batches(slots) if rules or order.field else ():
+            await asyncio.sleep(0)
+            rule = Rule() if order.field else rule_of(rules, tenant, name)
+            if rule is None or not order.names(task, tenant, name):
+                continue
+            done = Deletion(task=str(task), name=name, tenant=tenant, plan=order.plan or rule.plan)
+            try:
+                await self._sweep(task, rule, order, done)
+            except Refused as refused:
+                done.problem = refused.problem.detail
+            except (Rotten, OSError) as error:
+                done.problem = f"the archive cannot be read ({error}); run `collect verify --repair`"
+            counts = {kind: getattr(done, kind) for kind in self.deleted}
+            if any(counts.values()) and not done.plan:
+                self.deleted.update(counts)
+                log.info(
+                    "erased" if order.field else "deleted by a rule", task=done.task, tenant=tenant, **counts
+                )
+            if any(counts.values()) or done.problem or order.task:
+                yield done
+
+    def _batches(self, slots: list[int]) -> Iterator[tuple[TaskId, str, str | None]]:
+        """The first task of each batch, its tenant and its name."""
+        ledgers = self._core.replicator.ledgers
+        for slot in ledgers.keys() & slots:
+            found = {row.batch: (row.tenant, row.name) for row in self._compactor.batches.outlines(slot)}
+            found |= {
+                batch: (one.tenant, one.name) for batch, one in ledgers[slot].batches.items() if one.parts
+            }
+            yield from ((TaskId(slot, batch, 0), *owner) for batch, owner in found.items())
+
+    def _readers(self, first: TaskId, *, plain: bool = True) -> list[TaskReader]:
+        """The tasks of a batch, as they are now. `plain`: also those that have ended without incident."""
+        ledger = self._compactor.read(first.slot, first.batch) or self._core.replicator.ledger(first.slot)
+        entry = ledger.batches.get(first.batch)
+        places = [] if entry is None else [place for place in entry.present if plain or place in entry.tasks]
+        return [TaskReader(self._core, first._replace(place=place), wall_ms(), ledger) for place in places]
+
+    async def _sweep(self, first: TaskId, rule: Rule, order: Order, done: Deletion) -> None:
+        erasure = Erasure(
+            task="", field=order.field or rule.field, values=order.values, plan=done.plan,
+            before=instant(_since(rule.records)) if rule.records else "",
+        )  # fmt: skip
+        if erasure.field or rule.dead_letters:
+            for reader in self._readers(first, plain=bool(erasure.field)):
+                await self._letters(reader, erasure, _since(rule.dead_letters), done)
+                if erasure.field and any(sink["plugin"] != "discard" for sink in reader.effective.spec.sink):
+                    await self._records(reader, erasure, done)
+        if rule.tasks:
+            await self._tasks(first, _since(rule.tasks), done)
+
+    async def _records(self, reader: TaskReader, erasure: Erasure, done: Deletion) -> None:
+        runs, running = len(reader.facts.runs), reader.state()[0] == "running"
+        if running or runs or reader.id.place in reader.entry.done:
+            count, problem = await self._sinks.erase(
+                reader.work, msgspec.structs.replace(erasure, task=str(reader.id))
+            )
+            if erasure.values and (running or runs != len(reader.facts.runs)):
+                problem = (
+                    problem
+                    or "a run is under way; repeat the command when the task is paused or the run has ended"
+                )
+            done.records, done.problem = done.records + count, done.problem or problem
+
+    async def _letters(self, reader: TaskReader, erasure: Erasure, since_ms: int, done: Deletion) -> None:
+        """Also those that are no longer listed, because they were replayed."""
+        task, facts = reader.id, reader.facts
+        letters = (letter for run in facts.runs.values() for letter in run.letters.values())
+        ids = {one.id for one in letters if one.at_ms < since_ms or _holds(one, erasure)} - facts.erased
+        for some in () if done.plan else in_portions(sorted(ids), len, CHUNK_BYTES):
+            key = model.key_of(
+                "x", task.batch, task.place, min(facts.runs), self._core.writer, uuid.uuid4().hex
+            )
+            self._compactor.unarchive(task.slot, task.batch)
+            await self._write(task.slot, (task.batch, key, Cleared(some, erased=True)))
+        done.dead_letters += len(ids)
+
+    async def _tasks(self, first: TaskId, since_ms: int, done: Deletion) -> None:
+        slot, batch, _ = first
+        ledger = self._core.replicator.ledger(slot)
+        end = (
+            batch_end(self._core, slot, batch)
+            if batch in ledger.batches
+            else self._compactor.find(slot, batch)
+        )
+        if end is None or not end.states or end.ended_ms >= since_ms:
+            return
+        places = [reader.id.place for reader in self._readers(first) if not reader.desired.deleted]
+        if not done.plan:
+            self._compactor.unarchive(slot, batch)
+            writer, key = self._core.writer, uuid.uuid4().hex
+            await self._write(
+                slot,
+                user_facts.wish(ledger, batch, places, "delete", writer=writer, key=key, now_ms=wall_ms()),
+            )
+        done.tasks = len(places)
+
+    async def _write(self, slot: int, fact: user_facts.FactOf) -> None:
+        if not await self._host.driver.write(slot, [fact]):
+            raise refuse(507, "disk", "the node could not write its log")
+
+
+def _since(kept: float | None) -> int:
+    """What is older than this time is deleted."""
+    return 0 if kept is None else max(0, wall_ms() - int(kept * 1000))
+
+
+def _holds(letter: Letter, erasure: Erasure) -> bool:
+    """A letter may be a broken line, or a record before its transforms. Then a value counts wherever it stands."""
+    if isinstance(letter.record, dict) and erasure.field in letter.record:
+        return erasure.matches(letter.record[erasure.field])
+    text = text_of(letter.record)
+    return any(re.search(rf"(?<![\w.@-]){re.escape(value)}(?![\w.@-])", text) for value in erasure.values)

@@ -1,0 +1,53 @@
+"""Takes records out of the parts of a sink. This is the only change that a commit record ever gets.
+
+The record changes first, then the part. After a crash in between, the part still has what was to be erased, so the
+same erasure finishes the work. The positions stay, so no run collects the records again.
+"""
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from plugins.api import Retryable
+from plugins.files.commits import Chain, Commit, PartFile
+from plugins.files.parts import Part
+from plugins.files.store import Store
+
+Sift = Callable[[str, Part | None], int]
+"""Counts the records of a file that are to be erased. If it gets a part, it writes all other records there."""
+
+
+def erase_in(store: Store, chain: Chain, sift: Sift, *, plan: bool) -> int:
+    """Returns the number of records."""
+    total = 0
+    for first in chain.read():
+        commit = first
+        for part in first.parts:
+            name = part.file if store.has(part.file) else part.temp
+            found = sift(name, None) if part.records or store.has(name) else 0
+            total += found
+            if found and not plan:
+                commit = _rewritten(store, chain, commit, part, name, sift)
+        if not plan and (empty := [part for part in commit.parts if not part.records]):
+            store.remove([name for part in empty for name in (part.file, part.temp)])
+            chain.change(replace(commit, parts=[part for part in commit.parts if part.records]))
+    return total
+
+
+def _rewritten(store: Store, chain: Chain, commit: Commit, part: PartFile, name: str, sift: Sift) -> Commit:
+    rest = Part(store, part.file)
+    try:
+        rest.write(b"")  # creates the file, even if nothing is left
+        sift(name, rest)
+        new = replace(rest.finish(), temp=part.temp)
+        parts = [new if one is part else one for one in commit.parts]
+        commit = replace(commit, parts=parts, erased=commit.erased + part.records - new.records)
+        chain.change(commit)
+        if not store.move(rest.temp, name):
+            raise Retryable("a run was published meanwhile; repeat the erasure", code="conflict")
+    except BaseException:
+        rest.discard()
+        raise
+    if not chain.read():  # a newer run has replaced this one meanwhile
+        store.remove([name])
+    return commit

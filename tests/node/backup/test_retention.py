@@ -1,0 +1,109 @@
+"""Retention and erasure, as a user types them."""
+
+import json
+import sqlite3
+import zlib
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.app import App
+from node.cli.failures import FAILED, PARTLY, USAGE
+from node.client.client import Client
+from tests.node.backup.conftest import Terminal
+from tests.node.running import local_config, over, ready
+from tests.node.transport.kit import until
+
+LINES = """\
+{"n": 0, "who": "ann", "at": "2001-01-01"}
+{"n": 1, "who": "bob", "at": "2001-01-01"}
+{"n": 2, "who": "eve", "at": "2999-01-01"}
+broken, ann
+broken, joanna
+"""
+
+
+def task(root: Path, name: str) -> dict[str, Any]:
+    (root / f"{name}.jsonl").write_text(LINES)
+    return {
+        "name": name,
+        "source": {"plugin": "jsonl", "path": f"{name}.jsonl"},
+        "sink": {"plugin": "jsonl", "path": name},
+    }
+
+
+def collected(collect: Terminal, name: str) -> None:
+    Path("task.json").write_text(json.dumps(task(collect.root, name)))
+    collect("submit task.json --wait", PARTLY)
+
+
+def counts(found: list[Any]) -> list[tuple[int, ...]]:
+    return [(one["tasks"], one["records"], one["dead_letters"]) for one in found]
+
+
+def test_a_person_is_erased(collect: Terminal) -> None:
+    collected(collect, "people")
+    collect("erase who ann", USAGE)
+    collect("erase who ann --task people --tenant other --yes", FAILED)
+    for flag, found in (("--plan", 1), ("--yes", 1), ("--yes", 0)):
+        assert counts(collect.json(f"erase who ann --task people {flag}")) == [(0, found, found)]
+    assert collect.published("people") == [1, 2]
+    assert '"ann"' not in collect("audit -o json")
+    collect("backup drill")
+    collect("move people --to far")
+    assert counts(collect.json("erase who ann joanna --task people --plan --context far")) == [(0, 0, 1)]
+
+
+def test_rules_delete_what_is_too_old(collect: Terminal) -> None:
+    collected(collect, "aging")
+    rule = "config set retention.default:aging"
+    assert "needs both" in collect(rule + ' {records="1d"}', USAGE)
+    collect(rule + ' {records="300d",field="at",tasks="1ms",dead_letters="1ms",plan=true}')
+    assert counts(collect.json("retention")) == [(1, 2, 2)]
+    collect(rule + ' {records="300d",field="at",tasks="1d",dead_letters="1d"}')
+    assert counts(collect.json("retention")) == [(0, 2, 0)]
+    assert collect.published("aging") == [2]
+    collect(rule + ' {tasks="1ms"}')
+    assert counts(collect.json("retention")) == [(1, 0, 0)]
+    collect("show aging", FAILED)
+    collect("backup drill")
+    collect("restore backup --identity key --task none --settings --yes --context far")
+    assert "tasks" in collect("config get retention.default:aging --context far")
+
+
+def on_disk(data: Path) -> bool:
+    """Whether the log or the archive has the record of a dead letter."""
+    try:
+        found = [path.read_bytes() for path in data.glob("log/*.log")]
+    except FileNotFoundError:
+        return True
+    with closing(sqlite3.connect(data / "archive.sqlite")) as db:
+        found += [row for (row,) in db.execute("select data from base")]
+        found += [zlib.decompress(row) for (row,) in db.execute("select data from archived")]
+    return b"joanna" in b"".join(found)
+
+
+async def test_a_node_applies_the_rules_by_itself_and_the_data_leaves_its_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.services.retention.service.EVERY", 0.3)
+    monkeypatch.setattr("node.services.verify.verifier.PAUSE", 0.02)
+    app = App(local_config(tmp_path, "a"))
+    await app.start()
+    try:
+        await ready(app)
+        async with Client([app.url]) as client:
+            await over(client, (await client.submit(task(tmp_path, "out"))).id)
+            await until(lambda: on_disk(tmp_path / ".a"), within=60)
+            changes = {"retention.default": {"dead_letters": "1ms", "records": "1d", "field": "at"}}
+            await client.request(
+                "PATCH", "/v1/config", dict[str, Any], body=json.dumps({"changes": changes}).encode()
+            )
+            await until(lambda: not on_disk(tmp_path / ".a"), within=60)
+            await until(lambda: "erased" in (tmp_path / "out" / "_manifest.json").read_text(), within=60)
+            assert (await client.dead_letters("out")).items == []
+            assert [line.finding async for line in client.verify(deep=True) if line.finding] == []
+    finally:
+        await app.stop()

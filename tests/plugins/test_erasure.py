@@ -1,0 +1,137 @@
+"""Each sink deletes exactly the records that an erasure names."""
+
+import csv
+import io
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pyarrow.parquet as pq
+import pytest
+from pymongo import MongoClient
+from redis import Redis
+
+from node.execution.roots import FolderRoots
+from plugins.api import Batch, Retryable, RunSummary, SinkContext
+from plugins.erasure import Erasure
+from plugins.files.csv import CsvSink
+from plugins.files.jsonl import JsonlSink
+from plugins.files.parquet import ParquetSink
+from plugins.files.store import FolderStore
+from plugins.mongodb.sink import MongoSink
+from plugins.redis.sink import RedisSink
+from plugins.sql.sink import SqlSink
+from plugins.testing import plugin_context
+from tests.plugins.buckets import Files
+from tests.plugins.databases import Base, base
+
+__all__ = ["base"]
+
+NEW, OLD = "2026-01-01T00:00:00Z", "2001-01-01T00:00:00Z"
+ROWS = [("zoë", NEW), ("Zoe", NEW), ('two\n"lines"', None), ("old", OLD), ("zoë", NEW), ("five", NEW)]
+RECORDS = [{"id": number, "who": who, "at": at} for number, (who, at) in enumerate(ROWS)]
+
+
+class Stored:
+    """What a task has in a sink."""
+
+    def __init__(self, kind: Any, root: Path = Path(), **options: Any) -> None:
+        self._kind = kind
+        self._context = plugin_context(kind.Options(**options), roots=FolderRoots({"default": root}))
+
+    async def fill(self, run: str = "1", stream: str = "a", **mode: Any) -> None:
+        sink = self._kind()
+        await sink.initialize(self._context)
+        await sink.open(SinkContext(task="t", run=run, shard="0", **mode))
+        await sink.write(Batch(stream=stream, records=[dict(one) for one in RECORDS], start=None, end=1))
+        await sink.commit(None, 1)
+        await sink.publish(RunSummary(task="t", run=run, shards=["0"], records=len(RECORDS)))
+        await sink.shutdown()
+
+    async def erase(self, field: str, *values: str, task: str = "t", **more: Any) -> Any:
+        sink = self._kind()
+        await sink.initialize(self._context)
+        try:
+            return await sink.erase(Erasure(task=task, field=field, values=values, **more))
+        finally:
+            await sink.shutdown()
+
+    async def check(self, read: Callable[[], Any], **mode: Any) -> None:
+        await self.fill(**mode)
+        assert await self.erase("id", "no number", "05") == await self.erase("absent", "5") == 0
+        assert await self.erase("$comment", "5") == 0
+        assert [await self.erase("who", "zoë", plan=plan) for plan in (True, False, False)] == [2, 2, 0]
+        assert await self.erase("id", "5") == await self.erase("at", before="2020-01-01T00:00:00.000Z") == 1
+        assert sorted(row["who"] for row in read()) == ["Zoe", 'two\n"lines"']
+        assert await self.erase("id", "1", "2") == 2
+        assert list(read()) == []
+
+
+READERS: dict[Any, Callable[[bytes], Any]] = {
+    JsonlSink: lambda data: map(json.loads, data.splitlines()),
+    CsvSink: lambda data: csv.DictReader(io.StringIO(data.decode(), newline="")),
+    ParquetSink: lambda data: pq.read_table(io.BytesIO(data), use_threads=False).to_pylist(),
+}
+
+
+@pytest.mark.parametrize("kind", READERS)
+async def test_files(kind: Any, tmp_path: Path) -> None:
+    def rows(pattern: str) -> Callable[[], Any]:
+        return lambda: [row for path in tmp_path.glob(pattern) for row in READERS[kind](path.read_bytes())]
+
+    await Stored(kind, tmp_path, path=f"one.{kind.format}").check(rows("one.*"))
+    await Stored(kind, tmp_path, path="out", partition=["who"]).check(rows("out/who=*/*"))
+    assert "zoë".encode() not in _everything(tmp_path)
+
+
+def _everything(folder: Path) -> bytes:
+    return b"".join(path.read_bytes() if path.is_file() else bytes(path) for path in folder.rglob("*"))
+
+
+async def test_an_interrupted_erasure_is_finished_by_the_next(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stored = Stored(JsonlSink, tmp_path, path="out")
+    await stored.fill()
+    assert await stored.erase("who", "zoë", task="another") == 0
+    monkeypatch.setattr(FolderStore, "move", lambda *_: False)
+    with pytest.raises(Retryable):
+        await stored.erase("who", "zoë")
+    monkeypatch.undo()
+    assert await stored.erase("who", "zoë") == 2
+    manifest = json.loads((tmp_path / "out" / "_manifest.json").read_text())
+    assert (manifest["records"], manifest["erased"]) == (4, {"1": 2})
+
+
+async def test_a_bucket(s3: str) -> None:
+    bucket = Files(s3)
+    stored = Stored(JsonlSink, path="s3://files/out/one.jsonl", s3=bucket.access)
+    await stored.check(lambda: READERS[JsonlSink](bucket.store("out").read("one.jsonl") or b""))
+
+
+@pytest.mark.parametrize("kind", ["text", "timestamp"])
+async def test_a_table(base: Base, kind: str) -> None:
+    await Stored(SqlSink, url=base.url, table="t", types={"at": kind}).check(lambda: base.table("t"))
+
+
+async def test_a_table_that_the_last_run_has_not_filled(tmp_path: Path) -> None:
+    stored = Stored(SqlSink, tmp_path, path="a.db", table="{stream}")
+    await stored.fill("1", "a")
+    await stored.fill("2", "b")
+    assert [await stored.erase("who", "zoë") for _ in range(2)] == [4, 0]
+    assert await stored.erase("at", before="2020-01-01T00:00:00.000Z") == 2
+
+
+async def test_hashes(redis: str) -> None:
+    client: Any = Redis.from_url(f"{redis}/9", decode_responses=True)
+    with client:
+        stored = Stored(RedisSink, url=f"{redis}/9", hash="erased[x]:{id}")
+        await stored.check(lambda: map(client.hgetall, client.keys("erased*")))
+
+
+@pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
+async def test_a_collection(mongodb: str) -> None:
+    with MongoClient[Any](mongodb) as client:
+        stored = Stored(MongoSink, url=f"{mongodb}/erasure", collection="c")
+        await stored.check(client.erasure.c.find, mode="upsert", key=["id"])
