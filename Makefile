@@ -18,7 +18,7 @@ FUZZ_UPDATES ?= 1000000
 # Hundreds of processes start here: the code is compiled once, also where the environment says otherwise.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help demo test servers check docs sim sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page pictures fmt lock audit
+.PHONY: help demo test servers check docs sim sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page pictures fmt lock audit dist deploy-test
 
 help:
 	@echo "make demo   start three nodes here, collect real input through them, kill one, compare the result"
@@ -35,6 +35,8 @@ help:
 	@echo "make fuzz   FUZZ_SECONDS=60 FUZZ_UPDATES=1000000: hostile updates, then each decoder guided by coverage"
 	@echo "make bench  AGAINST=main ONLY=counts: what a task costs, and the rates of this machine"
 	@echo "make bench-peers  the same tasks through NATS JetStream, dramatiq and taskiq; writes docs/performance.md"
+	@echo "make deploy-test  build the image, kill and replace its containers under load (needs podman, kubectl)"
+	@echo "make dist   build wheel and sources into dist/; the same commit gives the same bytes"
 	@echo "make fmt    format the code"
 	@echo "make lock   pin the newest versions of all packages, with their hashes"
 	@echo "make audit  known weaknesses of the pinned packages, and a bill of materials in dist/"
@@ -107,6 +109,14 @@ $(PEERS)/ready: tests/bench/queues/requirements.txt
 
 bench-peers: $(VENV)/ready $(PEERS)/ready
 	$(BIN)/python -m tests.bench.peers $(PEERS)/bin/python
+
+deploy-test: $(VENV)/ready
+	$(PIP) podman-compose kubernetes-validate
+	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -q -s tests/containers.py
+
+dist: $(VENV)/ready
+	$(BIN)/python -m build --no-isolation
+	cd dist && sha256sum *.whl *.tar.gz | tee SHA256SUMS
 
 fmt: $(VENV)/ready
 	$(BIN)/ruff format .

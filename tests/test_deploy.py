@@ -58,7 +58,8 @@ def test_a_node_understands_its_environment(given: Any, tmp_path: Path) -> None:
 
 def test_nodes_find_each_other_by_names_that_exist() -> None:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
-    assert _of_compose()["COLLECT_MESH__SEEDS"].split(",") == list(services)
+    for service in services.values():
+        assert service["networks"]["default"]["aliases"] == [_of_compose()["COLLECT_MESH__SEEDS"]]
     objects = _objects()
     assert ("Service", _of_pod()["COLLECT_MESH__SEEDS"]) in objects
     assert objects["StatefulSet", "collect-node"]["spec"]["serviceName"] == _of_pod()["COLLECT_MESH__SEEDS"]

@@ -58,6 +58,9 @@ def build(folder: Path) -> Path:
     tops = {name.split("/")[0] for name in names if ".dist-info" not in name}
     assert tops == PACKAGES, f"the wheel holds {sorted(tops)}, not {sorted(PACKAGES)}"
     assert all(f"{package}/py.typed" in names for package in PACKAGES), "a py.typed is not in the wheel"
+    run(sys.executable, "-m", "build", "--no-isolation", "--outdir", folder / "again", SOURCE, cwd=folder)
+    again = folder / "again" / wheel.name  # from the packed sources: another folder, other times of the files
+    assert again.read_bytes() == wheel.read_bytes(), "a second build gives other bytes"
     say(f"{wheel.name}: {len(names)} files, {wheel.stat().st_size:,} bytes")
     return wheel
 

@@ -8,8 +8,13 @@ x-node: &node
     COLLECT_HTTP__BIND: 0.0.0.0:8700
     COLLECT_HTTP__INSECURE: "true" # the ports below are open to this host alone
     COLLECT_MESH__KEY_FILE: /run/secrets/cluster_key
-    COLLECT_MESH__SEEDS: a,b,c
+    COLLECT_MESH__SEEDS: nodes
     COLLECT_ROOTS__DEFAULT__SHARED: "true" # all see the folder ./work
+  networks:
+    default:
+      aliases: [nodes] # one name for all
+  read_only: true
+  tmpfs: [/tmp]
   secrets: [cluster_key]
   restart: unless-stopped
   stop_grace_period: 30s
@@ -32,6 +37,9 @@ services:
     hostname: c
     ports: ["127.0.0.1:8720:8700"]
     volumes: ["c:/data", "./work:/work"]
+
+networks:
+  default: {}
 
 secrets:
   cluster_key:

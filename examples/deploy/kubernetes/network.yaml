@@ -6,7 +6,7 @@ metadata:
 spec:
   selector: { app: collect-node }
   ports:
-    - { name: http, port: 8700, targetPort: http }
+    - { name: http, port: 8700, targetPort: http, appProtocol: http }
 ---
 # The addresses of all nodes, so that they find each other.
 apiVersion: v1
@@ -18,9 +18,9 @@ spec:
   publishNotReadyAddresses: true
   selector: { app: collect-node }
   ports:
-    - { name: gossip, port: 8701, targetPort: gossip }
-    - { name: bulk, port: 8702, targetPort: bulk }
-    - { name: join, port: 8703, targetPort: join }
+    - { name: gossip, port: 8701, targetPort: gossip, appProtocol: tcp }
+    - { name: bulk, port: 8702, targetPort: bulk, appProtocol: tcp }
+    - { name: join, port: 8703, targetPort: join, appProtocol: tcp }
 ---
 # The mesh is open to its nodes, the API to this namespace.
 apiVersion: networking.k8s.io/v1

@@ -6,11 +6,17 @@ spec:
   serviceName: collect-mesh
   replicas: 3
   podManagementPolicy: Parallel
+  minReadySeconds: 10
   selector:
     matchLabels: { app: collect-node }
   template:
     metadata:
       labels: { app: collect-node }
+      annotations: # nodes encrypt these ports themselves, so a sidecar leaves them alone
+        traffic.sidecar.istio.io/excludeInboundPorts: "8701,8702,8703"
+        traffic.sidecar.istio.io/excludeOutboundPorts: "8701,8702,8703"
+        config.linkerd.io/skip-inbound-ports: "8701-8703"
+        config.linkerd.io/skip-outbound-ports: "8701-8703"
     spec:
       terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
@@ -28,6 +34,11 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: { app: collect-node }
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { app: collect-node }
       containers:
         - name: node
           image: collect-node
@@ -42,6 +53,13 @@ spec:
               value: /etc/collect-node/cluster.key
             - name: COLLECT_MESH__SEEDS
               value: collect-mesh
+            - name: COLLECT_RESOURCES__WORKERS # the defaults follow the host, not the limits below
+              value: "2"
+            - name: COLLECT_RESOURCES__WORKER_MEMORY
+              value: 768MiB
+          lifecycle:
+            preStop: # the service needs a moment until it sends no more requests here
+              exec: { command: [sleep, "5"] }
           ports:
             - { name: http, containerPort: 8700 }
             - { name: gossip, containerPort: 8701 }
