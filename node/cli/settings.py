@@ -72,7 +72,7 @@ def set_settings(
     For example:
 
         collect config set limits.concurrency 4 --for 10m
-        collect config set limits.concurrency=16 'tasks.retry={attempts = 20, delay = "5s"}'
+        collect config set limits.concurrency=16 'tasks.retry={attempts = 20}'
 
     Args:
         words: A key and its value, or any number of key=value. Write a list or a table as in TOML or JSON.
