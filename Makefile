@@ -18,7 +18,7 @@ FUZZ_UPDATES ?= 1000000
 # Hundreds of processes start here: the code is compiled once, also where the environment says otherwise.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help demo test servers check docs sim sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page pictures fmt lock audit dist deploy-test
+.PHONY: help demo test servers check docs sim sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page bench-tenants pictures fmt lock audit dist deploy-test
 
 help:
 	@echo "make demo   start three nodes here, collect real input through them, kill one, compare the result"
@@ -37,6 +37,7 @@ help:
 	@echo "make bench-peers  the same tasks through NATS JetStream, dramatiq and taskiq; writes docs/performance.md"
 	@echo "make deploy-test  build the image, kill and replace its containers under load (needs podman, kubectl)"
 	@echo "make dist   build wheel and sources into dist/; the same commit gives the same bytes"
+	@echo "make bench-tenants  what a token costs, and how tenants share three nodes"
 	@echo "make fmt    format the code"
 	@echo "make lock   pin the newest versions of all packages, with their hashes"
 	@echo "make audit  known weaknesses of the pinned packages, and a bill of materials in dist/"
@@ -117,6 +118,9 @@ deploy-test: $(VENV)/ready
 dist: $(VENV)/ready
 	$(BIN)/python -m build --no-isolation
 	cd dist && sha256sum *.whl *.tar.gz | tee SHA256SUMS
+
+bench-tenants: $(VENV)/ready
+	$(BIN)/python -m tests.bench.tenants
 
 fmt: $(VENV)/ready
 	$(BIN)/ruff format .

@@ -46,6 +46,7 @@ from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
 from node.runtime.health import CHECK_EVERY, NodeHealth, StopConditions
 from node.runtime.locks import Locks
+from node.runtime.quotas import Quotas
 from node.runtime.settings import MeshSettings
 from node.runtime.storage import Storage
 from node.runtime.task_counts import TaskCounts
@@ -98,6 +99,7 @@ class App:
         self.config, self._join, self._salvage, self._services = config, join, salvage, services
         self.version = distribution_version("collect-node")
         self._life = AsyncExitStack()
+        self.quotas = Quotas()
 
     async def start(self) -> Start:
         """Raises CannotStart, and what the parts raise. What was started is then stopped again."""
@@ -158,6 +160,7 @@ class App:
             network=rules,
             on_report=self.driver.reported,
             log=log.info,
+            policy_of=self.quotas.policy_of,
             workers=config.resources.workers,
             worker_memory=config.resources.worker_memory,
             locks=locks.answer,
@@ -224,6 +227,7 @@ class App:
             audit_heads=audit_heads,
             rules=rules,
             alert_log=alert_log,
+            quotas=self.quotas,
             refused=self._refused,
             notices=self._notices,
             plugins_of=runner.plugins_of,

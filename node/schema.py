@@ -34,6 +34,9 @@ Seconds = Annotated[float, _amount(*_DURATION, r"^([0-9]+(\.[0-9]+)? *(ms|s|m|h|
 Timeout = Annotated[float, _amount(*_DURATION, _POSITIVE + " *(ms|s|m|h|d|w)$", exclusiveMinimum=0)]
 Bytes = Annotated[int, Meta(le=1 << 30), _amount(*_SIZE, _POSITIVE + " *([kKMGT]i?)?[bB]?$", minimum=1)]
 PerSecond = Annotated[float, _amount(*_RATE, _POSITIVE + " */ *(ms|s|sec|m|min|h|d)$", exclusiveMinimum=0)]
+Volume = Annotated[
+    int, Meta(ge=0, le=1 << 60), _amount(*_SIZE, r"^[0-9]{1,6}(\.[0-9]+)? *([kKMGT]i?)?[bB]?$")
+]
 Bound = Annotated[
     str | int | float, Meta(title="value", description="An instant (RFC 3339), a number, or text.")
 ]
@@ -208,6 +211,13 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     tenant: Annotated[Name, about("Who the task belongs to. Each tenant has names of its own.", "sales")] = (
         "default"
     )
+    isolated: Annotated[
+        bool,
+        about(
+            "The task uses only the folders, networks and secrets of its tenant. The node sets this key.",
+            True,
+        ),
+    ] = False
     mode: Annotated[
         Literal["full", "incremental", "range"],
         about(
@@ -215,7 +225,9 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
             "range",
         ),
     ] = "full"
-    priority: Annotated[int, about("Tasks with a higher number go first.", 7, ge=0, le=9)] = 5
+    priority: Annotated[
+        int, about("Within a tenant, tasks with a higher number go first.", 7, ge=0, le=9)
+    ] = 5
     schedule: Annotated[
         str | None,
         about("When to run: five-field cron, or `every` and a duration. By default once, now.", "every 5m"),
@@ -592,7 +604,10 @@ class TaskLag(msgspec.Struct, kw_only=True, order=True):
 
 
 class Cluster(msgspec.Struct, kw_only=True):
-    """The mesh as the answering node sees it. `warnings`: the concerns of its health, as sentences."""
+    """The mesh as the answering node sees it. `warnings`: the concerns of its health, as sentences.
+
+    `tenant`: that of your token. All numbers are then those of this tenant.
+    """
 
     id: str
     node: str
@@ -605,6 +620,7 @@ class Cluster(msgspec.Struct, kw_only=True):
     as_of: str
     warnings: list[str] = []
     health: MeshHealth | None = None
+    tenant: str | None = None
 
 
 class MeshOverview(Cluster, kw_only=True):
@@ -772,9 +788,47 @@ class Verdict(msgspec.Struct, kw_only=True):
     generation: int
 
 
+Most = Annotated[int, Meta(ge=0, le=1 << 60)]
+
+
+class TenantPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """What a tenant may use. `weight`: its share of a busy mesh, beside the weights of the others.
+
+    Quotas, null for no limit. `tasks`: tasks that have not ended. `running`: shards that run at once. `submit_rate`:
+    new tasks a second. `records_per_day`, `bytes_per_day`: read since midnight, UTC. `storage`: bytes in its folder.
+
+    `roots`, `networks`, `secrets`: what its tasks may use besides its own folder, public addresses and its own secrets.
+    """
+
+    weight: Annotated[float, Meta(ge=0.01, le=1000)] = 1.0
+    tasks: Most | None = None
+    running: Most | None = None
+    submit_rate: PerSecond | None = None
+    records_per_day: Most | None = None
+    bytes_per_day: Volume | None = None
+    storage: Volume | None = None
+    roots: tuple[str, ...] = ()
+    networks: tuple[Annotated[str, Meta(extra_json_schema={"format": "cidr"})], ...] = ()
+    secrets: tuple[str, ...] = ()
+
+
+QUOTAS = ("tasks", "running", "submit_rate", "records_per_day", "bytes_per_day", "storage")
+GRANTS = ("roots", "networks", "secrets")
+
+
+class Tenant(msgspec.Struct, kw_only=True):
+    """A tenant. `used`: quota -> about how much of it is used. `held`: why none of its shards start now."""
+
+    name: str
+    policy: TenantPolicy
+    used: dict[str, int]
+    held: str | None = None
+
+
 class AccessToken(msgspec.Struct, kw_only=True):
     """A token with which programs and people use the API, without its secret.
 
+    `tenant`: null for a token of the whole mesh.
     `expires_at`: null if it never expires. `last_used_at`: to the minute; null if it was never used.
     """
 
@@ -785,6 +839,7 @@ class AccessToken(msgspec.Struct, kw_only=True):
     created_at: str
     expires_at: str | None
     last_used_at: str | None
+    tenant: str | None = None
 
 
 class CreatedAccessToken(AccessToken, kw_only=True):
@@ -798,7 +853,7 @@ class AuditEntry(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     `node`: the name of the node that answered. `who`: the name of the token; absent: no valid one. `on`: what the
     operation was about. `status`: that of the answer. `skipped`: refused logins before this entry that were not
-    recorded.
+    recorded. `tenant`: that of the token. `changes`: JSON pointer -> [value before, value after].
     """
 
     at: str
@@ -809,6 +864,8 @@ class AuditEntry(msgspec.Struct, kw_only=True, omit_defaults=True):
     status: int
     skipped: int = 0
     node: str = ""
+    tenant: str | None = None
+    changes: dict[str, tuple[Any, Any]] = {}
 
 
 class Audit(msgspec.Struct, kw_only=True):

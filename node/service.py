@@ -29,6 +29,7 @@ from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
 from node.runtime.health import NodeHealth
 from node.runtime.locks import Locks
+from node.runtime.quotas import Quotas
 from node.runtime.settings import MeshSettings
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import AccessTokens
@@ -93,6 +94,7 @@ class Host:
     """Plugin -> what it counts -> the sum since this node started."""
     plugins_of: Callable[[Job], JobPlugins]
     """The plugins of a task, for work outside of its runs."""
+    quotas: Quotas = dataclasses.field(default_factory=Quotas)
     services: "list[Service]" = dataclasses.field(default_factory=list)
 
     @property

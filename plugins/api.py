@@ -427,6 +427,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     pooled aiohttp.ClientSession, which enforces the `[network]` rules; None if the host has no HTTP. `network`: these
     rules for other connections; None: no rules. `locks`: named locks; None if the host has none. `clock`: returns
     seconds since the epoch. `log(event, **fields)`: writes a structured log line.
+    `isolated`: the task belongs to a tenant that must reach nothing but `roots`, `http` and `network`.
     """
 
     options: Any
@@ -441,6 +442,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     cache: Cache = NO_CACHE
     programs: Mapping[str, Program] = {}
     known: Mapping[str, Sequence[str]] = {}
+    isolated: bool = False
 
 
 @runtime_checkable

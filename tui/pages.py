@@ -6,7 +6,7 @@ import msgspec
 
 from node.client.alerts import AlertStatus
 from node.client.client import Client
-from node.schema import Diagnosis, Failures, Run
+from node.schema import Diagnosis, Failures, Run, Tenant
 
 
 async def _why(client: Client, ref: str) -> list[str]:
@@ -57,6 +57,16 @@ async def _alerts(client: Client, _: str) -> list[str]:
     return [f"{each.id}  {'silenced' if each.silenced else each.state:<8}  {each.summary}" for each in found]
 
 
+async def _tenants(client: Client, _: str) -> list[str]:
+    lines = []
+    for tenant in await client.request("GET", "/v1/tenants", list[Tenant]):
+        lines.append(f"{tenant.name}  weight {tenant.policy.weight:g}  {tenant.held or ''}")
+        for quota, used in tenant.used.items():
+            limit = getattr(tenant.policy, quota, None)
+            lines.append(f"    {quota:<16} {used:,}" + ("" if limit is None else f" of {limit:,}"))
+    return lines
+
+
 Page = Callable[[Client, str], Awaitable[list[str]]]
 OF_TASK: dict[str, Page] = {"why": _why, "errors": _errors, "log": _log, "spec": _spec}
-OF_MESH: dict[str, Page] = {"failures": _failures, "doctor": _doctor, "alerts": _alerts}
+OF_MESH: dict[str, Page] = {"failures": _failures, "alerts": _alerts, "tenants": _tenants, "doctor": _doctor}

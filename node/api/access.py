@@ -40,7 +40,7 @@ class TokenBearers:
             raise self._refused(text)
         self._tokens.uses[key] = int(now)
         self._connected[request.protocol] = key
-        return Caller(record.name, record.role)
+        return Caller(record.name, record.plain_role, record.tenant)
 
     def _refused(self, text: str) -> Refused:
         record = self._tokens.get(verifier_of(text))
@@ -86,7 +86,9 @@ def require_scope(request: web.Request, route: Route) -> None:
         return
     if route.scope == "mesh":
         raise _outside(own, "the whole mesh")
-    for named in (request.match_info.get("tenant"), *request.query.getall("tenant", ())):
+    # As in a task file, the tenant `default` stands for the tenant of the token.
+    asked = (name for name in request.query.getall("tenant", ()) if name != "default")
+    for named in (request.match_info.get("tenant"), *asked):
         if named and named != own:
             raise _outside(own, f"the tenant {named[:64]!r}")
 

@@ -12,7 +12,7 @@ from aiohttp import web
 
 from node.api.response import json_answer
 from node.api.route import CONTEXT, JSON, NDJSON, PROBLEM, Parameter, Route
-from node.schema import ROLES, Problem
+from node.schema import Problem
 
 COMMON_PROBLEMS = (400, 401, 500)
 """What any operation but the probes may be refused with."""
@@ -87,6 +87,7 @@ def _operation(route: Route, known: dict[str, Any]) -> dict[str, Any]:
         "parameters": _parameters(route, known),
         "responses": _answers(route, known),
         "security": [] if route.open else [{"token": [route.role]}],
+        "x-scope": "shared" if route.open else route.scope,
     }
     doc = inspect.getdoc(route.handler)
     if doc:
@@ -136,11 +137,10 @@ def problems_of(route: Route) -> set[int]:
     """Statuses of all refusals that the operation may answer."""
     if route.open:
         return set()
-    refused = () if route.role == ROLES[0] else (403,)
     return {
         *route.problems,
         *COMMON_PROBLEMS,
-        *refused,
+        403,
         *(BODY_PROBLEMS if route.method in BODIED else ()),
     }
 
@@ -166,6 +166,7 @@ ROUTES = (
         about="This description.",
         tag="probes",
         role="viewer",
+        scope="shared",
         answers={200: dict[str, Any]},
         answer_media=(JSON,),
     ),

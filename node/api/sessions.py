@@ -9,6 +9,7 @@ port of the host, and with requests that another page on this host has made.
 
 import hmac
 import secrets
+from collections import Counter
 from typing import NamedTuple
 
 from aiohttp import web
@@ -22,7 +23,7 @@ CODE_LIFE = 120.0
 SESSION_LIFE = 12 * 3600.0
 """Seconds without a request after which a session ends."""
 MOST = 1000
-"""Sessions and codes; a new one replaces the oldest."""
+"""Sessions and codes; a new one replaces the oldest of the token that has the most."""
 
 
 class Session(NamedTuple):
@@ -96,7 +97,8 @@ def _add(known: dict[str, Session], session: Session) -> str:
     for key in [key for key, each in known.items() if now >= each.until]:
         del known[key]
     while len(known) >= MOST:
-        del known[next(iter(known))]
+        greediest = Counter(each.authorization for each in known.values()).most_common(1)[0][0]
+        del known[next(key for key, each in known.items() if each.authorization == greediest)]
     secret = secrets.token_urlsafe(32)
     known[secret] = session
     return secret

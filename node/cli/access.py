@@ -17,6 +17,7 @@ def create(
         Role,
         Parameter(help="viewer reads, operator also changes tasks, admin may do everything."),
     ],
+    tenant: Annotated[str | None, Parameter(help="The token sees and changes only this tenant.")] = None,
     expires: Annotated[
         str | None, Parameter(help='How long it is valid, such as "30d". Without it, until you revoke it.')
     ] = None,
@@ -29,11 +30,15 @@ def create(
 
         collect access create grafana --role viewer
         collect access create deploy --role operator --expires 30d > deploy.token
+        collect access create anna --role admin --tenant sales
     """
-    made = call(endpoint, lambda client: client.create_access_token(name, role=role, expires=expires))
+    made = call(
+        endpoint, lambda client: client.create_access_token(name, role=role, expires=expires, tenant=tenant)
+    )
     if output == "table":
         print(made.token)
-        print(f"{made.name}: {made.role}, expires: {made.expires_at or 'never'}", file=sys.stderr)
+        where = f" of the tenant {made.tenant}" if made.tenant else ""
+        print(f"{made.name}: {made.role}{where}, expires: {made.expires_at or 'never'}", file=sys.stderr)
     else:
         emit(made, [{**_row(made), "token": made.token}], output)
     return 0
@@ -76,4 +81,5 @@ def _row(token: AccessToken) -> dict[str, Any]:
         "state": token.state,
         "expires": token.expires_at or "never",
         "last_used": token.last_used_at or "never",
+        "tenant": token.tenant,
     }

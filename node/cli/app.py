@@ -88,6 +88,16 @@ GROUPS = {
         "List, set and delete the secrets of all nodes.",
         {"list": "secrets:list_secrets", "set": "secrets:set_secret", "delete": "secrets:delete_secret"},
     ),
+    "tenant": (
+        "Share the mesh between teams: quotas, weights, and what their tasks may reach.",
+        {
+            "create": "tenant:create",
+            "list": "tenant:list_tenants",
+            "show": "tenant:show",
+            "set": "tenant:change",
+            "delete": "tenant:delete",
+        },
+    ),
     "token": (
         "Show the API token. Decide which nodes belong to the mesh: join tokens, key rotation, revocations.",
         {

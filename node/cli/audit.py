@@ -1,14 +1,20 @@
 """`collect audit`: who did what through the API."""
 
 import sys
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import Parameter
 
 from node.cli.failures import FAILED, OK, PARTLY
 from node.cli.output import emit
+from node.cli.plan import change_lines
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
-from node.schema import AuditEntry
+from node.schema import Audit, AuditEntry
+
+if TYPE_CHECKING:
+    from node.client.client import Client
+
+PAGE = 1000
 
 
 def audit(
@@ -24,8 +30,9 @@ def audit(
         str | None, Parameter(help="Only if the path has this part, such as the id of a task.")
     ] = None,
     refused: Annotated[Flag, Parameter(help="Only requests refused because of their token or role.")] = False,
+    tenant: Annotated[str | None, Parameter(help="Only by the tokens of this tenant.")] = None,
     since: Annotated[str | None, Parameter(help='Not older than this, such as "1d".')] = None,
-    limit: Annotated[int, Parameter(help="How many, the newest; at most 1000.")] = 100,
+    limit: Annotated[int, Parameter(help="How many, the newest; 0 for all.")] = 100,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
 ) -> int:
@@ -34,20 +41,37 @@ def audit(
     For example:
 
         collect audit --since 1d --who deploy
+        collect audit --limit 0 -o jsonl > audit.jsonl
         collect audit verify
     """
     if action == "verify":
         return _verify(output, endpoint)
-    found = call(
-        endpoint,
-        lambda client: client.audit(
-            who=who, operation=operation, on=on, refused=refused, since=since, limit=limit
-        ),
-    )
+    filters = {
+        "who": who,
+        "operation": operation,
+        "on": on,
+        "refused": refused,
+        "since": since,
+        "tenant": tenant,
+    }
+    found = call(endpoint, lambda client: _read(client, filters, limit or sys.maxsize))
     emit(found if output == "json" else found.entries, [_row(entry) for entry in found.entries], output)
     for node, reason in found.missing.items():
         print(f"warning: without the entries of {node}: {reason}", file=sys.stderr)
     return PARTLY if found.missing else OK
+
+
+async def _read(client: "Client", filters: dict[str, Any], limit: int) -> Audit:
+    """Page back in time. A page may end within a millisecond, so the next page replaces the entries of that instant."""
+    found = page = await client.audit(**filters, limit=min(limit, PAGE))
+    while (
+        len(page.entries) == PAGE and len(found.entries) < limit and page.entries[0].at != page.entries[-1].at
+    ):
+        until = page.entries[0].at
+        page = await client.audit(**filters, until=until, limit=PAGE)
+        later = [entry for entry in found.entries if entry.at > until]
+        found = Audit(entries=[*page.entries, *later][-limit:], missing=found.missing | page.missing)
+    return found
 
 
 def _row(entry: AuditEntry) -> dict[str, Any]:
@@ -60,6 +84,8 @@ def _row(entry: AuditEntry) -> dict[str, Any]:
         "status": entry.status,
         "node": entry.node,
         "skipped": entry.skipped or None,
+        "tenant": entry.tenant,
+        "changes": "; ".join(change_lines(entry.changes)) or None,
     }
 
 

@@ -323,10 +323,12 @@ class Client(Connection):
         return await self.request("DELETE", f"/v1/secrets/{quote(name, safe='')}", SecretChange)
 
     async def create_access_token(
-        self, name: str, *, role: str, expires: str | float | None = None
+        self, name: str, *, role: str, expires: str | float | None = None, tenant: str | None = None
     ) -> CreatedAccessToken:
         """Create a token for the API. `role`: viewer, operator or admin."""
-        body = encode({"name": name, "role": role, "expires": expires})
+        body = encode(
+            {"name": name, "role": role, "expires": expires} | ({"tenant": tenant} if tenant else {})
+        )
         return await self.request("POST", "/v1/access-tokens", CreatedAccessToken, body=body)
 
     async def access_tokens(self) -> list[AccessToken]:
@@ -343,6 +345,8 @@ class Client(Connection):
         on: str | None = None,
         refused: bool = False,
         since: str | None = None,
+        until: str | None = None,
+        tenant: str | None = None,
         limit: int | None = None,
     ) -> Audit:
         """Who did what through the API: the newest entries that match."""
@@ -352,6 +356,8 @@ class Client(Connection):
             "on": on,
             "refused": refused or None,
             "since": since,
+            "until": until,
+            "tenant": tenant,
             "limit": limit,
         }
         return await self.request("GET", "/v1/audit", Audit, query=query)

@@ -2,7 +2,7 @@
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol, cast
 
 import msgspec
@@ -10,12 +10,14 @@ import msgspec
 from node.core.protocol.jobs import Job
 from node.execution.cache import TenantCache
 from node.execution.dead_letters import ReplaySource
+from node.execution.isolation import Sandboxes
 from node.execution.loop import Turn
 from node.execution.plugin_context import Ask, AskLock, Gcra, TaskLocks, Unlimited
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets, scrub_record
 from node.schema import TaskSpec
 from node.spec.effective import all_keyed
+from node.spec.isolation import grant_remedy, may_use_secret
 from plugins.api import (
     NO_CACHE,
     Budget,
@@ -28,6 +30,7 @@ from plugins.api import (
     PluginContext,
     Position,
     Program,
+    Retryable,
     RunSummary,
     ShardPlan,
     Sink,
@@ -95,18 +98,27 @@ class PluginHost:
     ask: Ask | None = None
     programs: Mapping[str, Program] = field(default_factory=dict)
     cadence: Cadence = field(default_factory=Cadence)
+    sandboxes: Sandboxes | None = None
+
+    def isolated(self, job: Job) -> "PluginHost":
+        """With only what the tenant of the job may reach. Raises Retryable if the tenant is unknown here."""
+        if job.policy is None or self.sandboxes is None:
+            remedy = f"if it was deleted, run `collect tenant create {job.tenant}`"
+            raise Retryable(f"this node does not know the tenant {job.tenant}; {remedy}", code="tenant")
+        roots, network, web = self.sandboxes.of(job.tenant, job.policy)
+        return replace(self, programs={}, roots=roots, network=network, http=web.session)
 
 
 class JobPlugins:
     """The plugins of one job. `secret_values`: the secrets in their options, to be masked in texts."""
 
     def __init__(self, job: Job, host: PluginHost) -> None:
-        self._host = host
         self.job = job
         self.key = job.key
         """Named in logs and locks. The members of a bundle share this object, and take turns here."""
         self.secret_values: set[str] = set()
         self.spec = decode(job.spec)
+        self._host = host.isolated(job) if self.spec.isolated else host
         self.budget: Budget = Gcra(job.rate, host.monotonic) if job.rate else _UNLIMITED
         self.source = str(self.spec.source["plugin"])
         self.stream = str(self.spec.source.get("stream", ""))
@@ -248,6 +260,10 @@ class JobPlugins:
 
     def _secret(self, bound: dict[str, tuple[str, ...]], name: str) -> str:
         """The value. If the secret is bound to hosts, they are added to `bound`."""
+        tenant, policy = self.job.tenant, self.job.policy
+        if self.spec.isolated and not (policy and may_use_secret(tenant, policy, name)):
+            remedy = grant_remedy(tenant, "secrets", name)
+            raise Permanent(f"the tenant {tenant} may not use the secret {name!r}; {remedy}", code="secret")
         value, hosts = self._host.secrets.with_hosts(name)
         self.secret_values.add(value)
         if hosts is not None:
@@ -266,6 +282,7 @@ class JobPlugins:
             http=host.http,
             network=host.network,
             locks=None if host.locks is None else TaskLocks(host.locks, self.job.tenant, self._holder),
+            isolated=self.spec.isolated,
             cache=NO_CACHE if host.ask is None else TenantCache(host.ask, self.job.tenant),
             programs=host.programs,
         )

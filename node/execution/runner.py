@@ -18,6 +18,7 @@ import msgspec
 
 from node.core.protocol.jobs import Bundle, BundleReport, Job, JobKey, Report
 from node.execution.bundle import BundleRun, is_simple
+from node.execution.isolation import Sandboxes
 from node.execution.job import GRACE, JobRun, refusal
 from node.execution.loop import Control, JobLoop, StopReason, Turn
 from node.execution.plugin_context import Ask, AskLock, Tally
@@ -26,6 +27,7 @@ from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
 from node.execution.worker_pool import Pool
 from node.execution.worker_protocol import Setup
+from node.schema import TenantPolicy
 from plugins.api import Program
 from plugins.http.session import Web
 from plugins.net import NetworkRules
@@ -82,6 +84,7 @@ class Runner:
         clock: Callable[[], float] = time.time,
         worker_registry: str = "plugins.registry:Registry.installed",
         cadence: Cadence | None = None,
+        policy_of: Callable[[str], TenantPolicy | None] = lambda _: None,
         locks: AskLock | None = None,
         ask: Ask | None = None,
         programs: dict[str, Program] | None = None,
@@ -90,6 +93,8 @@ class Runner:
         self._on_report = on_report
         self._registry = registry
         self._web = Web(network)
+        self._sandboxes = Sandboxes(roots, network)
+        self._policy_of = policy_of
         self._tally = Tally()
         self._entries: dict[JobKey, _Entry] = {}
         self._bundles: list[BundleRun] = []
@@ -110,6 +115,7 @@ class Runner:
             turn=Turn(time.monotonic),
             http=self._web.session,
             network=network,
+            sandboxes=self._sandboxes,
             locks=locks,
             ask=ask,
             programs=programs or {},
@@ -204,7 +210,7 @@ class Runner:
         return self._pool.processes()
 
     def plugins_of(self, job: Job) -> JobPlugins:
-        return JobPlugins(job, self._host)
+        return JobPlugins(self._with_policy(job), self._host)
 
     async def start(self) -> None:
         """Start the timer that checks deadlines. Worker processes start on first use."""
@@ -231,6 +237,11 @@ class Runner:
         await self._loop.join()
         await self._pool.close()
         await self._web.close()
+        await self._sandboxes.close()
+
+    def _with_policy(self, job: Job) -> Job:
+        policy = self._policy_of(job.tenant)
+        return job if policy is None else msgspec.structs.replace(job, policy=policy)
 
     def _accept(self, job: Job) -> None:
         entry = self._entries[job.key] = _Entry(job)
@@ -249,7 +260,7 @@ class Runner:
         return self._run_job(item, task) if isinstance(item, _Entry) else self._run_bundle(item, task)
 
     async def _run_job(self, entry: _Entry, task: "asyncio.Task[None]") -> None:
-        job = entry.job
+        job = self._with_policy(entry.job)
         if entry.stop_reason is not None:
             stopped = Report(key=job.key, state="stopped", token=job.token, position=job.resume)
             self._on_job_report(msgspec.structs.replace(stopped, attempt=job.attempt))
@@ -284,7 +295,7 @@ class Runner:
     def _together(self, bundle: Bundle) -> BundleRun | None:
         """None if the members must run one by one."""
         with contextlib.suppress(Exception):  # each job reports the error
-            plugins = JobPlugins(bundle.first, self._host)
+            plugins = JobPlugins(self._with_policy(bundle.first), self._host)
             if _names(plugins) in self._prompt and is_simple(plugins, self._host):
                 return BundleRun(bundle, plugins, self._host)
         return None

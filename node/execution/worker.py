@@ -20,6 +20,7 @@ from typing import Any, cast
 import uvloop
 
 from node.core.protocol.jobs import Job, JobKey, Report
+from node.execution.isolation import Sandboxes
 from node.execution.job import JobRun, refusal
 from node.execution.loop import StopReason, Turn
 from node.execution.plugin_context import Tally
@@ -127,12 +128,14 @@ class Link(asyncio.Protocol):
     def _make_host(self, setup: Setup) -> PluginHost:
         rules = NetworkRules(**setup.network)
         module, _, factory = setup.registry.partition(":")
+        roots = FolderRoots(
+            {name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private)
+        )
         return PluginHost(
             registry=operator.attrgetter(factory)(importlib.import_module(module))(),
-            roots=FolderRoots(
-                {name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private)
-            ),
             secrets=Secrets(Path(setup.secrets) if setup.secrets else None, cipher=Cipher(setup.data_keys)),
+            roots=roots,
+            sandboxes=Sandboxes(roots, rules),
             metrics=self._tally.for_plugin,
             clock=time.time,
             monotonic=time.monotonic,

@@ -34,7 +34,8 @@ NAME = re.compile(r"[A-Za-z0-9._@-]{1,63}")
 class AccessTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """What members know of an access token. Times are Unix seconds. `expires`: 0 for never. `used`: the last use, or 0.
 
-    A role that this version does not know allows nothing.
+    `role`: such as "operator", or "operator@sales" in one tenant. A role that a version does not know allows nothing.
+    So a version without tenants refuses their tokens; it would ignore a new field.
     """
 
     verifier: bytes
@@ -48,6 +49,14 @@ class AccessTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     @property
     def key(self) -> bytes:
         return self.verifier
+
+    @property
+    def plain_role(self) -> str:
+        return self.role.partition("@")[0]
+
+    @property
+    def tenant(self) -> str | None:
+        return self.role.partition("@")[2] or None
 
     @property
     def id(self) -> str:

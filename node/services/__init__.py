@@ -20,6 +20,7 @@ from node.services.secrets.service import SecretService
 from node.services.settings.service import SettingService
 from node.services.stores.service import Stores
 from node.services.tasks.service import Tasks
+from node.services.tenants.service import TenantService
 from node.services.verify.service import Verify
 
 SERVICES: tuple[type[Service], ...] = (
@@ -32,6 +33,7 @@ SERVICES: tuple[type[Service], ...] = (
     CacheService,
     Enrollment,
     Access,
+    TenantService,
     AuditService,
     SecretService,
     Stores,

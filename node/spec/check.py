@@ -13,8 +13,9 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 import msgspec
 
 from node.problems import MOST
-from node.schema import NAME, TASK_NAME, NewTask, PlacementSpec, ProblemItem, TaskSpec
+from node.schema import NAME, TASK_NAME, NewTask, PlacementSpec, ProblemItem, TaskSpec, TenantPolicy
 from node.spec.fields import Step, check_fields, step
+from node.spec.isolation import DEFAULT, context_for
 from node.spec.model import SpecContext
 from node.spec.plugins import PluginChecker, split_path
 from node.spec.problems import InvalidSpec, Problems, escape, kind, shown
@@ -45,12 +46,40 @@ class Checked(msgspec.Struct, frozen=True):
 
 
 class SpecChecker:
-    """Checks tasks against the installed plugins and the current state of the mesh. Create one per request."""
+    """Checks tasks against the installed plugins and the current state of the mesh. Create one per request.
 
-    def __init__(self, registry: Registry, context: SpecContext) -> None:
+    `tenants`: those that an admin has created. `own`: the tenant of the sender's token; all tasks must belong to it.
+    """
+
+    def __init__(
+        self,
+        registry: Registry,
+        context: SpecContext,
+        *,
+        tenants: Mapping[str, TenantPolicy] = NOTHING,
+        own: str | None = None,
+    ) -> None:
         self._plugins = PluginChecker(registry, context)
-        self._context = context
         self._before: tuple[Shape, TaskSpec] | None = None
+        self._context, self._tenants, self._own = context, tenants, own
+        self._isolated: dict[str, PluginChecker] = {}
+
+    def plugins_for(self, spec: TaskSpec) -> PluginChecker:
+        """Knows only the folders and secrets that this task may use."""
+        if not spec.isolated:
+            return self._plugins
+        if spec.tenant not in self._isolated:
+            context = context_for(spec.tenant, self._tenants.get(spec.tenant, TenantPolicy()), self._context)
+            self._isolated[spec.tenant] = PluginChecker(self._plugins.registry, context)
+        return self._isolated[spec.tenant]
+
+    def _assign_tenant(self, spec: TaskSpec, problems: Problems) -> None:
+        if self._own is not None:
+            if spec.tenant not in (DEFAULT, self._own):
+                message = f"your token is for the tenant {self._own!r}"
+                problems.add("/tenant", message, value=spec.tenant, remedy="leave out tenant")
+            spec.tenant = self._own
+        spec.isolated = self._own is not None or (spec.tenant != DEFAULT and spec.tenant in self._tenants)
 
     def check_line(self, line: bytes) -> Checked:
         """Check a task given as JSON text. Raises InvalidSpec.
@@ -118,6 +147,7 @@ class SpecChecker:
 
     def _finish(self, spec: TaskSpec, problems: Problems, *, single: bool) -> Checked:
         """`single`: the user gave one sink as a table, not a list."""
+        self._assign_tenant(spec, problems)
         check_rules(spec, self._context, problems)
         self._check_plugins(spec, problems, single=single)
         problems.raise_any()
@@ -130,9 +160,9 @@ class SpecChecker:
         return Checked(data, spec.tenant, spec.name, spec)
 
     def _check_plugins(self, spec: TaskSpec, problems: Problems, *, single: bool) -> None:
-        placed = spec.placement != PlacementSpec()
+        placed, plugins = spec.placement != PlacementSpec(), self.plugins_for(spec)
         if not problems.has_error_at("/source"):
-            source = self._plugins.check_source(spec.source, spec.mode, problems, placed=placed)
+            source = plugins.check_source(spec.source, spec.mode, problems, placed=placed)
             _check_cursor(spec, source, problems)
             _check_sharing(spec, source, problems)
         steps = self._steps(spec, problems, placed=placed)
@@ -142,7 +172,7 @@ class SpecChecker:
             problems.add("/sink", "a task needs at least one sink", remedy="add [[sink]] with its plugin")
         for index, table in enumerate(spec.sink):
             pointer = "/sink" if single else f"/sink/{index}"
-            self._plugins.check_sink(table, spec.mode, pointer, problems, placed=placed)
+            plugins.check_sink(table, spec.mode, pointer, problems, placed=placed)
             if not problems.has_error_at(pointer):
                 check_fields(steps, table, pointer, problems)
             wrong = problems.has_error_at("/source") or problems.has_error_at(pointer)
@@ -156,8 +186,9 @@ class SpecChecker:
 
     def _steps(self, spec: TaskSpec, problems: Problems, *, placed: bool) -> list[Step]:
         """The transforms; none if one has a mistake."""
+        plugins = self.plugins_for(spec)
         found = [
-            (self._plugins.check("transform", table, f"/transform/{index}", problems, placed=placed), table)
+            (plugins.check("transform", table, f"/transform/{index}", problems, placed=placed), table)
             for index, table in enumerate(spec.transform)
         ]
         if problems.has_error_at("/transform"):

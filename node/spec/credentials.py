@@ -13,6 +13,11 @@ _NAME = re.compile(
 )
 
 
+def is_credential(name: str) -> bool:
+    """Whether a header or parameter of this name usually holds one."""
+    return _NAME.fullmatch(name) is not None
+
+
 def warnings(spec: TaskSpec) -> list[str]:
     """One for each credential, with its place and the remedy."""
     found = [*_credentials(spec.source, "source")]

@@ -30,3 +30,5 @@ class SpecContext(msgspec.Struct, kw_only=True):
     """Replicas of a slot in this region that vote on its lease, dead ones included; at most 3."""
     voters_in: Mapping[str, int] = {}
     """The same for each region."""
+    tenant: str | None = None
+    """The isolated tenant to which roots and secrets were narrowed."""

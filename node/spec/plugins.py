@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from node.schema import PluginTable
+from node.spec.isolation import grant_remedy, own_folder, owns_secret
 from node.spec.model import SpecContext
 from node.spec.problems import MASK, Problems, kind, shown
 from plugins.hosts import REMEDY, hosts_of, refusal
@@ -134,8 +135,16 @@ class PluginChecker:
         if not any(isinstance(value, dict | list) for value in given.values()):
             return  # secrets are tables, so there are none
         used = secrets(plugin.Options, given)
+        tenant = self.context.tenant
         for name in used:
-            if name not in self.context.secrets:
+            if tenant and name not in self.context.secrets and not owns_secret(tenant, name):
+                problems.add(
+                    pointer,
+                    f"the tenant {tenant} has no secret {shown(name)!r}",
+                    allowed=sorted(self.context.secrets),
+                    remedy=f"name it {tenant}.{name}, and store it: collect secrets set {tenant}.{name} --host HOST",
+                )
+            elif name not in self.context.secrets:
                 problems.add(
                     pointer,
                     f"no live node has the secret {shown(name)!r}",
@@ -181,7 +190,7 @@ class PluginChecker:
                     place,
                     f"there is no such file in the root {root!r}",
                     value=path,
-                    remedy="check the path; the root is a folder of the node that you submit to",
+                    remedy=f"check the path; the root is {self._about_root(root)} of the node that you submit to",
                 )
             elif role == "source":
                 self._check_content(plugin, options, (folder, relative), pointer, problems)
@@ -193,8 +202,14 @@ class PluginChecker:
                     remedy="use another path, or give the node's user write access",
                 )
 
+    def _about_root(self, root: str) -> str:
+        tenant = self.context.tenant
+        return f"the folder {own_folder(tenant)}" if tenant and root == DEFAULT_ROOT else "a folder"
+
     def _unknown_root(self, root: str, path: str, place: str, problems: Problems) -> None:
         remedy = f"declare [roots.{root}] with its path in node.toml"
+        if self.context.tenant and root != DEFAULT_ROOT:
+            remedy += f"; then {grant_remedy(self.context.tenant, 'roots', root)}"
         problems.add(
             place,
             f"this node has no root {shown(root)!r}",
@@ -358,4 +373,4 @@ def what_blocks(folder: str, relative: str) -> str | None:
             place = place.parent
     except OSError:  # the full path is longer than the system allows
         return relative
-    return None if os.access(place, os.W_OK) else str(place.relative_to(folder))
+    return None if os.access(place, os.W_OK) or not place.exists() else str(place.relative_to(folder))

@@ -85,5 +85,7 @@ async def test_a_service_of_ones_own(other: App) -> None:
             await client.submit({**task, "name": "notes"})
         assert refused.value.problem.status == 403
         assert (await client.submit({**task, "name": "note"})).name == "note"
+        with pytest.raises(ProblemError, match="no task may be called notes"):
+            await client.replace("note", {**task, "name": "notes"})
         assert "notes are an example" in "\n".join((await client.cluster()).warnings)
         assert "/v1/notes" in (await client.openapi())["paths"]

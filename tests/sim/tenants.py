@@ -1,7 +1,7 @@
 """I22: what one tenant owns, no other reads or changes.
 
-Access tokens are of the whole mesh so far, and who knows the id of a task may ask for it; so what is held here is the
-part that there is: keys of two tenants that are alike are two tasks, jobs run for the tenant of their task, and a list
+tests/node/services/tenants checks tokens and routes. This is the part below them:
+keys of two tenants that are alike are two tasks, jobs run for the tenant of their task, and a list
 of one tenant has its tasks, all of them and no others. HTTP is not in the simulator's reach.
 """
 

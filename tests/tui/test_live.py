@@ -16,6 +16,7 @@ from node.client.client import Client
 from node.service import Service
 from node.services import SERVICES
 from tests.node.running import RunningNode, over, ready
+from tests.node.services.tenants.conftest import create
 from tui.keys import press
 from tui.pages import OF_MESH, OF_TASK
 from tui.view import Control, Looking, Page, header, members, tab, tasks, title
@@ -235,6 +236,18 @@ async def test_every_page_has_its_text(node: RunningNode) -> None:
     async with Client([node.url], None) as client:
         watcher = Watcher(client, Clock())
         task = await over(client, (await client.submit({**TASK, "expect": {"records": 4711}})).id)
+        await create(client, "paged", tasks=711)
+        await client.request("POST", "/v1/alerts", dict, body=b'{"text": "room 711"}')
         for name in OF_TASK | OF_MESH:
             await watcher.refresh(Looking(page=Page(name, task.id)), rows=1)
             assert {"doctor": "clocks"}.get(name, "711") in "".join(watcher.snapshot.lines), name
+
+
+async def test_a_tenant_watches_its_own_tasks(node: RunningNode) -> None:
+    async with Client([node.url]) as owner, Client([node.url], await create(owner, "watching")) as client:
+        await owner.submit({**TASK, "name": "foreign"})
+        await over(client, (await client.submit({**TASK, "name": "own"})).id)
+        watcher = Watcher(client, Clock())
+        await watcher.refresh(Looking(), rows=50)
+        assert [row.name for row in tasks(watcher.snapshot, Looking())] == ["own"]
+        assert header(watcher.snapshot, 100).warnings == ()

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from node.schema import TenantPolicy
 from plugins.api import Range, ShardPlan, Since, Token
 from state.facts import Drops, Fields, Spent
 
@@ -46,6 +47,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     stands for a record that is not to run.
     `passed`: for each of the `letters`, how many transforms its record has passed already.
     `known`: the fields that published runs have found, for the transforms.
+    `policy`: what the tenant may use. The node that runs the job sets it.
     `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
     `notes`: only for a job that plans: what earlier runs have noted about the source.
     `shards`, `records`, `complete`: only for a job that publishes: the finished shards, the number of their records,
@@ -79,6 +81,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     notes: dict[str, Any] = {}
     passed: tuple[int, ...] = ()
     known: Fields = {}
+    policy: TenantPolicy | None = None
 
     @property
     def sink_run(self) -> str:

@@ -127,8 +127,12 @@ class Backlog:
         """Replace the limits. `items`: all that may have leased jobs now."""
         self.limits, self._served = limits, {tenant: set() for tenant in limits}
         for item in items if limits else ():
-            if item.tenant in limits:
-                self._served[item.tenant].add(item)
+            self.track(item)
+
+    def track(self, item: Item) -> None:
+        """The item may have leased jobs: count them against the limit of its tenant."""
+        if item.tenant in self._served:
+            self._served[item.tenant].add(item)
 
     def room(self, tenant: str) -> int:
         """How many more jobs of the tenant may be leased now."""
@@ -174,8 +178,7 @@ class Backlog:
         """The item was given this many jobs: advance its tenant's clock."""
         tenant = item.tenant
         self._lanes[self._where[id(item)][1]].advance(tenant, units / self.weights.get(tenant, 1.0))
-        if tenant in self._served:
-            self._served[tenant].add(item)
+        self.track(item)
 
     def done(self, item: Item) -> None:
         """Remove the item from the head of its queue: it has no more work to lease now."""

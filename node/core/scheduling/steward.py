@@ -361,6 +361,7 @@ class Steward:
                 run = self._begin(work, merge.first_request(entry))
                 shard = run.shards["0"]
                 shard.state, (shard.node, shard.since) = "leased", since
+                self.table.backlog.track(work)
         return work
 
     def _go_on(self, work: LiveTask) -> None:

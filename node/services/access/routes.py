@@ -8,9 +8,9 @@ from msgspec import Meta
 from node.api.auth import OWNER
 from node.api.request import check_parameters, read_table
 from node.api.response import json_answer
-from node.api.route import Route, part
+from node.api.route import Route, own_tenant, part, record_change
 from node.problems import invalid
-from node.schema import AccessToken, CreatedAccessToken, Role
+from node.schema import AccessToken, CreatedAccessToken, Name, Role
 from node.security.access_tokens import NAME
 from node.services.access.tokens import Tokens
 from node.spec.model import Section
@@ -30,11 +30,15 @@ Life = Annotated[
 
 
 class AccessTokenBody(Section):
-    """`role`: what the token allows. `expires`: how long; absent: until it is revoked."""
+    """`role`: what the token allows. `expires`: how long; absent: until it is revoked.
+
+    `tenant`: where it has its role; absent: in your own tenant, or in the whole mesh if you have none.
+    """
 
     name: Annotated[str, Meta(extra_json_schema={"pattern": f"^{NAME.pattern}$"})]
     role: Role
     expires: Life | None = None
+    tenant: Name | None = None
 
 
 async def create(request: web.Request) -> web.Response:
@@ -46,9 +50,21 @@ async def create(request: web.Request) -> web.Response:
         problems.add("/name", "is no name for a token", value=body.name[:64], allowed=_NAMES)
     if body.expires is not None and not 1 <= body.expires <= LONGEST:
         problems.add("/expires", f"must be from 1s to {LONGEST // 86_400}d", value=body.expires)
+    own = own_tenant(request)
+    if own is not None:
+        part(request, Tokens).require_room(own)
+        if body.tenant not in (None, own):
+            problems.add(
+                "/tenant", f"your token is for the tenant {own!r}", value=body.tenant, remedy="leave it out"
+            )
     if problems.items:
         raise invalid(problems.items, "the access token")
-    created = await part(request, Tokens).create(body.name, body.role, body.expires)
+    created = await part(request, Tokens).create(
+        body.name, body.role, body.expires, tenant=own or body.tenant
+    )
+    record_change(
+        request, None, {key: getattr(created, key) for key in ("id", "role", "tenant", "expires_at")}
+    )
     return json_answer(created, status=201, headers={"Location": f"/v1/access-tokens/{created.name}"})
 
 
@@ -58,13 +74,13 @@ _NAMES = f"1 to 63 letters, digits or . _ @ -, but not {OWNER.name}"
 async def listing(request: web.Request) -> web.Response:
     """Those that expired less than a week ago, and those that were revoked too."""
     check_parameters(request)
-    return json_answer(part(request, Tokens).all())
+    return json_answer(part(request, Tokens).all(own_tenant(request)))
 
 
 async def revoke(request: web.Request) -> web.Response:
     """All live nodes refuse it within a second. Nodes that are cut off learn of it when they are back."""
     check_parameters(request)
-    return json_answer(await part(request, Tokens).revoke(request.match_info["name"]))
+    return json_answer(await part(request, Tokens).revoke(request.match_info["name"], own_tenant(request)))
 
 
 ROUTES = (
@@ -76,9 +92,10 @@ ROUTES = (
         about="Create an access token.",
         tag="access",
         role="admin",
+        scope="tenant",
         body=AccessTokenBody,
         answers={201: CreatedAccessToken},
-        problems=(409, 422, 503),
+        problems=(404, 409, 422, 503),
     ),
     Route(
         method="GET",
@@ -88,6 +105,7 @@ ROUTES = (
         about="The access tokens, without their secrets.",
         tag="access",
         role="admin",
+        scope="tenant",
         answers={200: list[AccessToken]},
     ),
     Route(
@@ -98,7 +116,8 @@ ROUTES = (
         about="Revoke an access token, by name or id.",
         tag="access",
         role="admin",
+        scope="tenant",
         answers={200: list[AccessToken]},
-        problems=(404, 503),
+        problems=(404, 409, 503),
     ),
 )

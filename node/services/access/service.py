@@ -21,7 +21,7 @@ class Access(Service):
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
-        self.parts = (Tokens(host.access, host.membership),)
+        self.parts = (Tokens(host.access, host.membership, host.quotas),)
 
     async def run(self) -> None:
         held, membership = self.host.access, self.host.membership

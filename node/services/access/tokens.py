@@ -9,28 +9,55 @@ from node.core.task_view import instant
 from node.membership.admission import Enrollment
 from node.membership.membership import Membership
 from node.problems import refuse
+from node.runtime.quotas import Quotas
 from node.runtime.sharing import keep
 from node.schema import AccessToken, CreatedAccessToken, Role
 from node.security.access_tokens import AccessTokenRecord, AccessTokens, new_token, verifier_of
 from node.security.roster import BadRoster
 
+OF_A_TENANT = 200
+
 log = get_logger(__name__)
 
 
 class Tokens:
-    def __init__(self, held: AccessTokens, membership: Membership) -> None:
-        self._held, self._membership = held, membership
+    def __init__(self, held: AccessTokens, membership: Membership, quotas: Quotas) -> None:
+        self._held, self._membership, self._quotas = held, membership, quotas
 
-    def all(self) -> list[AccessToken]:
+    def _records(self, tenant: str | None) -> list[AccessTokenRecord]:
+        """Those of a tenant; None: all."""
+        return [record for record in self._held.all(time.time()) if tenant in (None, record.tenant)]
+
+    def require_room(self, tenant: str) -> None:
+        """Raises Refused 409, so that the admin of one tenant cannot use up the tokens of the mesh."""
+        if len(self._records(tenant)) >= OF_A_TENANT:
+            detail = f"the tenant {tenant} has {OF_A_TENANT} access tokens, revoked ones included"
+            raise refuse(409, "too-many-tokens", f"{detail}: ask an admin of the mesh for another")
+
+    def all(self, tenant: str | None = None) -> list[AccessToken]:
         """Valid tokens first, each by name."""
         now = time.time()
-        shown = [self._shown(record, now) for record in self._held.all(now)]
+        shown = [self._shown(record, now) for record in self._records(tenant)]
         return sorted(shown, key=lambda token: (token.state != "valid", token.name, token.created_at))
 
-    async def create(self, name: str, role: Role, life: float | None) -> CreatedAccessToken:
-        """Raises Refused 409 if a valid token has this name."""
+    async def create(
+        self, name: str, role: Role, life: float | None, *, tenant: str | None = None
+    ) -> CreatedAccessToken:
+        """Raises Refused 404 for an unknown tenant, and 409 if a valid token of the same tenant has this name."""
+        if tenant == "default":
+            remedy = "create another with `collect tenant create NAME`"
+            raise refuse(
+                409, "not-isolated", f"the tenant default is not isolated, so it has no tokens: {remedy}"
+            )
+        if tenant is not None and tenant not in self._quotas.tenants:
+            raise refuse(
+                404, "not-found", f"there is no tenant {tenant!r}: run `collect tenant create {tenant}` first"
+            )
         now, text = time.time(), new_token()
-        if any(record.name == name and record.good(now) for record in self._held.all(now)):
+        if any(
+            (record.name, record.tenant) == (name, tenant) and record.good(now)
+            for record in self._held.all(now)
+        ):
             raise refuse(
                 409,
                 "name-taken",
@@ -40,7 +67,7 @@ class Tokens:
         record = AccessTokenRecord(
             verifier=verifier_of(text),
             name=name,
-            role=role,
+            role=f"{role}@{tenant}" if tenant else role,
             created=int(now),
             expires=int(now + life) if life else 0,
         )
@@ -53,20 +80,29 @@ class Tokens:
             await keep(self._membership, add)
         except BadRoster as error:
             raise refuse(409, "too-many-tokens", str(error)) from None
-        log.info("an access token was created", name=name, id=record.id, role=role)
+        log.info("an access token was created", name=name, id=record.id, role=record.role)
         return CreatedAccessToken(**msgspec.structs.asdict(self._shown(record, now)), token=text)
 
-    async def revoke(self, name: str) -> list[AccessToken]:
+    async def revoke(self, name: str, tenant: str | None = None) -> list[AccessToken]:
         """`name`: a name or an id. Two tokens have one name if they were created while the mesh was cut.
 
-        Raises Refused 404.
+        Raises Refused 404, or 409 if several tenants use the name.
         """
         now = time.time()
         found = [
             msgspec.structs.replace(record, withdrawn=True)
-            for record in self._held.all(now)
+            for record in self._records(tenant)
             if name in (record.name, record.id) and record.good(now)
         ]
+        # A tenant must not hinder a revocation by giving its token the name or id of another.
+        found = (
+            [one for one in found if one.id == name]
+            or [one for one in found if one.tenant == tenant]
+            or found
+        )
+        if len({record.tenant for record in found}) > 1:
+            ids = ", ".join(f"{record.id} of {record.tenant}" for record in found)
+            raise refuse(409, "ambiguous", f"several tenants have a token {name!r}; give its id: {ids}")
         if not found:
             raise refuse(
                 404, "not-found", f"there is no valid access token {name!r}; `collect access list` names them"
@@ -80,7 +116,8 @@ class Tokens:
         return AccessToken(
             id=record.id,
             name=record.name,
-            role=record.role,
+            role=record.plain_role,
+            tenant=record.tenant,
             state="revoked" if record.withdrawn else "expired" if record.expired(now) else "valid",
             created_at=instant(record.created * 1000),
             expires_at=instant(record.expires * 1000) if record.expires else None,

@@ -12,11 +12,12 @@ import msgspec
 from aiohttp import web
 from structlog import get_logger
 
-from node.api.route import CALLER, route_of
+from node.api.route import CALLER, CHANGE, route_of
 from node.clock import boottime, wall_ms
 from node.core.task_view import instant
 from node.schema import AuditEntry
 from node.services.audit.chain import Chain, Changed
+from node.services.audit.changes import changes
 
 REFUSED = (401, 403)
 READS = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -31,19 +32,23 @@ log = get_logger(__name__)
 
 
 class Filter(msgspec.Struct, kw_only=True):
-    """Which entries are wanted. `who`, `operation`: exactly. `on`: a part. `since`: an instant."""
+    """Which entries are wanted. `who`, `operation`, `tenant`: exactly. `on`: a part. `since`, `until`: instants."""
 
     who: str | None = None
     operation: str | None = None
     on: str = ""
     refused: bool = False
     since: str = ""
+    until: str = ""
+    tenant: str | None = None
     limit: int = 100
 
     def matches(self, entry: AuditEntry) -> bool:
         return (
             self.who in (None, entry.who)
             and self.operation in (None, entry.operation)
+            and self.tenant in (None, entry.tenant)
+            and (not self.until or entry.at <= self.until)
             and self.on in entry.on
             and (not self.refused or entry.status in REFUSED)
         )
@@ -76,6 +81,8 @@ class Journal:
             on=(response.headers.get("Location") or request.path_qs)[:LONGEST],
             status=response.status,
             skipped=skipped,
+            tenant=caller.tenant if caller else None,
+            changes=changes(*request[CHANGE]) if CHANGE in request else {},
         )
         self._entries.append(entry)
         self.waiting.set()

@@ -1,6 +1,7 @@
 """Who did what: each node records the requests that it answered, and any node shows those of all."""
 
 import asyncio
+import contextlib
 import time
 from typing import Any
 
@@ -19,7 +20,7 @@ from node.services.audit.logs import AuditLogs
 
 PAUSE = 0.2
 """Seconds in which entries gather before they are written."""
-SHARE_EVERY = 600.0
+SHARE_EVERY = 60.0
 """Seconds between two heads that this node tells the others."""
 
 log = get_logger(__name__)
@@ -45,7 +46,9 @@ class AuditService(Service):
     async def run(self) -> None:
         try:
             while True:
-                await self._journal.waiting.wait()
+                with contextlib.suppress(TimeoutError):  # the last head is shared even if no entry follows
+                    async with asyncio.timeout(SHARE_EVERY):
+                        await self._journal.waiting.wait()
                 await asyncio.sleep(PAUSE)
                 await self._journal.write()
                 if boottime() - self._shared_at >= SHARE_EVERY:

@@ -8,22 +8,30 @@ from aiohttp import web
 
 from node.api.request import DrainBody, Nothing, check_parameters, read_table
 from node.api.response import json_answer, list_answer
-from node.api.route import CALLER, JSON, NDJSON, Route, part
+from node.api.route import CALLER, JSON, NDJSON, Route, own_tenant, part
 from node.runtime.health import NodeHealth
 from node.schema import Cluster, Health, MeshHealth, MeshOverview, Node
 from node.services.cluster.nodes import Nodes
+from node.services.cluster.tenant_view import TenantView
 from plugins.registry import PluginInfo, Registry
+
+
+async def _cluster(request: web.Request) -> Cluster:
+    if (tenant := own_tenant(request)) is not None:
+        return await part(request, TenantView).overview(tenant)
+    return await part(request, Nodes).overview.cluster()
 
 
 async def cluster(request: web.Request) -> web.Response:
     check_parameters(request)
-    return json_answer(await part(request, Nodes).overview.cluster())
+    return json_answer(await _cluster(request))
 
 
 async def overview(request: web.Request) -> web.Response:
     check_parameters(request)
-    view = part(request, Nodes).overview
-    found, behind = await asyncio.gather(view.overview(), view.behind(None))
+    view, tenant = part(request, Nodes).overview, own_tenant(request)
+    seen = view.overview() if tenant is None else part(request, TenantView).overview(tenant)
+    found, behind = await asyncio.gather(seen, view.behind(tenant))
     found.behind = behind
     return json_answer(found)
 
@@ -31,7 +39,7 @@ async def overview(request: web.Request) -> web.Response:
 async def health(request: web.Request) -> web.Response:
     """503 if some tasks cannot continue, so that a probe need not read the answer."""
     check_parameters(request)
-    found = (await part(request, Nodes).overview.cluster()).health
+    found = (await _cluster(request)).health
     assert found is not None
     return json_answer(found, status=503 if found.state == "failing" else 200)
 
@@ -45,6 +53,7 @@ CLUSTER_ROUTES = (
         about="Members, slots, tasks, throughput.",
         tag="mesh",
         role="viewer",
+        scope="tenant",
         answers={200: Cluster},
     ),
     Route(
@@ -55,6 +64,7 @@ CLUSTER_ROUTES = (
         about="The same, the records a second of the last ten minutes, and the tasks that are furthest behind.",
         tag="mesh",
         role="viewer",
+        scope="tenant",
         answers={200: MeshOverview},
     ),
     Route(
@@ -65,6 +75,7 @@ CLUSTER_ROUTES = (
         about="How the mesh is: what is wrong, since when, what it means, and what to do.",
         tag="mesh",
         role="viewer",
+        scope="tenant",
         answers={200: MeshHealth, 503: MeshHealth},
     ),
 )
@@ -149,7 +160,9 @@ async def healthz(_: web.Request) -> web.Response:
 
 async def readyz(request: web.Request) -> web.Response:
     ready, reasons = part(request, NodeHealth).readiness()
-    told = reasons if CALLER in request else []  # they name folders of the host
+    told = (
+        reasons if CALLER in request and own_tenant(request) is None else []
+    )  # they name folders of the host
     health = Health(status="ready" if ready else "not ready", reasons=told)
     return json_answer(health, status=200 if ready else 503)
 
@@ -192,6 +205,7 @@ PLUGINS_ROUTES = (
         about="The plugins of this node.",
         tag="mesh",
         role="viewer",
+        scope="shared",
         answers={200: list[PluginInfo]},
         answer_media=(JSON, NDJSON),
     ),

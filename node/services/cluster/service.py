@@ -8,6 +8,7 @@ from node.services.cluster import routes
 from node.services.cluster.metrics import metrics_of
 from node.services.cluster.nodes import Nodes
 from node.services.cluster.overview import HISTORY_STEP
+from node.services.cluster.tenant_view import TenantView
 
 
 class Cluster(Service):
@@ -16,8 +17,9 @@ class Cluster(Service):
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         self._nodes = Nodes(host)
-        self.parts = (self._nodes, host.health, host.registry)
-        self.calls = self._nodes.operations()
+        self._tenants = TenantView(host, self._nodes.overview)
+        self.parts = (self._nodes, self._tenants, host.health, host.registry)
+        self.calls = {**self._nodes.operations(), "tenant-status": self._tenants.status}
 
     async def metrics(self) -> Iterable[Metric]:
         return metrics_of(self.host)
@@ -29,4 +31,5 @@ class Cluster(Service):
         while True:
             self.host.health.tell()
             self._nodes.check()
+            self._tenants.record()
             await asyncio.sleep(HISTORY_STEP)

@@ -14,15 +14,18 @@ from typing import Any, Literal
 from aiohttp import web
 
 from node.api.request import check_parameters
-from node.api.route import CONTEXT, EVENTS, Parameter, Route, part
+from node.api.route import CONTEXT, EVENTS, Parameter, Route, own_tenant, part
 from node.client.sse import HEARTBEAT, encode_frame, frame_of
 from node.problems import bad_parameter
+from node.runtime.events import Event
 from node.services.events.events import MeshEvents
 
 HEARTBEAT_INTERVAL = 15.0
 """Seconds without an event after which a comment is sent; proxies cut idle connections after 30 to 60."""
 
 SCOPES = ("node", "cluster")
+FOR_ALL = ("member", "reset")
+"""Any other event reaches a tenant only if it names the tenant."""
 END: Any = object()
 
 
@@ -38,11 +41,19 @@ async def events(request: web.Request) -> web.StreamResponse:
     response = web.StreamResponse(headers={"Content-Type": EVENTS, "X-Accel-Buffering": "no"})
     await response.prepare(request)
     source = mesh_events.listen(after=after, task=task, mesh=mesh)
+    if (tenant := own_tenant(request)) is not None:
+        source = _only(tenant, source)
     with contextlib.suppress(ConnectionError):  # the client went away
         if given and after is None:
             await response.write(frame(epoch, 0, "reset", {"reason": "the id is of another node or start"}))
         await _forward(response, epoch, source, request.app[CONTEXT].closing)
     return response
+
+
+async def _only(tenant: str, source: AsyncIterator[Event | None]) -> AsyncIterator[Event | None]:
+    async for event in source:
+        if event is None or event[1] in FOR_ALL or event[2].get("tenant") == tenant:
+            yield event
 
 
 def _of_mesh(scope: str) -> bool:
@@ -102,6 +113,7 @@ ROUTES = (
         "`settings-conflict`, `reset`.",
         tag="mesh",
         role="viewer",
+        scope="tenant",
         parameters=(
             Parameter(
                 "scope",

@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from node.api.request import check_parameters, idempotency_key, parameter_int, read_table
 from node.api.response import json_answer
-from node.api.route import KEY, Parameter, Route, part
+from node.api.route import KEY, Parameter, Route, own_tenant, part
 from node.problems import bad_parameter, invalid
 from node.runtime.locks import Locks
 from node.schema import Lock, Name, ProblemItem
@@ -78,7 +78,7 @@ def _name(request: web.Request) -> str:
 
 
 def _tenant(request: web.Request) -> str:
-    tenant = request.query.get("tenant", "default")
+    tenant = own_tenant(request) or request.query.get("tenant", "default")
     try:
         return msgspec.convert(tenant, Name)
     except msgspec.ValidationError:
@@ -110,16 +110,16 @@ _TOKEN = Parameter(
 ROUTES = (
     Route(
         method="PUT", path=_PATH, handler=put, name="hold_lock", about="Take a named lock, or renew it.", tag="locks",
-        role="operator", parameters=(_LOCK, _TENANT, KEY), body=LockBody, body_required=False, answers={200: Lock},
-        problems=(409, 422, 503),
+        role="operator", scope="tenant", parameters=(_LOCK, _TENANT, KEY), body=LockBody, body_required=False,
+        answers={200: Lock}, problems=(409, 422, 503),
     ),
     Route(
         method="GET", path=_PATH, handler=get, name="read_lock", about="Who has a named lock.", tag="locks",
-        role="viewer", parameters=(_LOCK, _TENANT), answers={200: Lock}, problems=(503,),
+        role="viewer", scope="tenant", parameters=(_LOCK, _TENANT), answers={200: Lock}, problems=(503,),
     ),
     Route(
         method="DELETE", path=_PATH, handler=delete, name="free_lock", about="Free a named lock.", tag="locks",
-        role="operator", parameters=(_LOCK, _TENANT, _TOKEN), answers={200: Lock},
+        role="operator", scope="tenant", parameters=(_LOCK, _TENANT, _TOKEN), answers={200: Lock},
         problems=(409, 503),
     ),
 )  # fmt: skip

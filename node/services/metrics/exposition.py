@@ -26,29 +26,40 @@ class Exposition:
         self._services = services
         self._values: dict[str, set[str]] = {}
 
-    async def registry(self) -> CollectorRegistry:
-        """The metrics of this moment."""
+    async def registry(self, tenant: str | None = None) -> CollectorRegistry:
+        """The metrics of this moment. `tenant`: only the series that name it."""
         found = [metric for service in self._services for metric in await service.metrics()]
-        registry = CollectorRegistry()
-        registry.register(_Snapshot(self._families(found)))
+        if tenant is not None:
+            return registry_of(metric for metric in found if metric.labels.get("tenant") == tenant)
+        registry = registry_of(map(self._limited, found))
         ProcessCollector(registry=registry)
         return registry
 
-    def _families(self, metrics: Iterable[Metric]) -> list[Family]:
-        """A family for each name. Metrics that share a series are added up."""
-        kinds: dict[str, Metric] = {}
-        series: dict[str, defaultdict[tuple[str, ...], float]] = {}
-        for metric in metrics:
-            kinds.setdefault(metric.name, metric)
-            values = tuple(self._value(label, value) for label, value in metric.labels.items())
-            series.setdefault(metric.name, defaultdict(float))[values] += metric.value
-        return [_family(kinds[name], found) for name, found in series.items()]
+    def _limited(self, metric: Metric) -> Metric:
+        return metric._replace(
+            labels={label: self._value(label, value) for label, value in metric.labels.items()}
+        )
 
     def _value(self, label: str, value: str) -> str:
         known = self._values.setdefault(label, set())
         if len(known) < MOST:
             known.add(value)
         return value if value in known else OTHER
+
+
+def registry_of(metrics: Iterable[Metric]) -> CollectorRegistry:
+    """With a family for each name. Metrics that share a series are added up; of ratios the largest counts."""
+    kinds: dict[str, Metric] = {}
+    series: dict[str, defaultdict[tuple[str, ...], float]] = {}
+    for metric in metrics:
+        kinds.setdefault(metric.name, metric)
+        values, key = series.setdefault(metric.name, defaultdict(float)), tuple(metric.labels.values())
+        values[key] = (
+            max(values[key], metric.value) if metric.name.endswith("_ratio") else values[key] + metric.value
+        )
+    registry = CollectorRegistry()
+    registry.register(_Snapshot([_family(kinds[name], found) for name, found in series.items()]))
+    return registry
 
 
 def _family(metric: Metric, series: Mapping[tuple[str, ...], float]) -> Family:

@@ -79,6 +79,7 @@ ROUTES = (
         about="A code that stands for the token in one request, as `collect open` needs it.",
         tag="page",
         role="viewer",
+        scope="shared",
         body=Nothing,
         body_required=False,
         answers={201: SessionCode},
@@ -92,6 +93,7 @@ ROUTES = (
         about="Let a browser in with a cookie, for as long as it is used every 12 hours.",
         tag="page",
         role="viewer",
+        scope="shared",
         body=Nothing,
         body_required=False,
         answers={201: SessionKey},
@@ -105,6 +107,7 @@ ROUTES = (
         about="End the session of this browser.",
         tag="page",
         role="viewer",
+        scope="shared",
         answers={204: None},
     ),
 )

@@ -10,8 +10,9 @@ from gossip.identity import NodeId
 from gossip.member import State
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer, Operation
-from node.schema import Secret, SecretChange
+from node.schema import Secret, SecretChange, TenantPolicy
 from node.service import Host
+from node.spec.isolation import may_use_secret
 
 log = get_logger(__name__)
 
@@ -27,8 +28,12 @@ class MeshSecrets:
         """What other nodes may ask of this node."""
         return {"secret-store": self._store, "secret-delete": self._delete}
 
-    def secrets(self) -> list[Secret]:
-        """What the live nodes have. A secret that they bind to different hosts is listed once for each binding."""
+    def secrets(self, tenant: str | None = None) -> list[Secret]:
+        """What the live nodes have. A secret that they bind to different hosts is listed once for each binding.
+
+        `tenant`: only those that its tasks may use.
+        """
+        policy = self._host.quotas.policy_of(tenant or "") or TenantPolicy()
         live = self._core.ownership.live()
         found: dict[tuple[str, tuple[str, ...] | None], list[str]] = {}
         for node, facts in self._core.steward.leasing.facts.items():
@@ -37,6 +42,7 @@ class MeshSecrets:
         return [
             Secret(name=name, hosts=None if hosts is None else list(hosts), nodes=sorted(nodes))
             for (name, hosts), nodes in sorted(found.items(), key=lambda item: (item[0][0], item[1]))
+            if tenant is None or may_use_secret(tenant, policy, name)
         ]
 
     async def store(self, name: str, value: str, hosts: Sequence[str] | None) -> SecretChange:

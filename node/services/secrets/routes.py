@@ -8,11 +8,12 @@ from msgspec import Meta
 
 from node.api.request import check_parameters, read_table
 from node.api.response import json_answer
-from node.api.route import Parameter, Route, part
+from node.api.route import Parameter, Route, own_tenant, part, record_change
 from node.execution.secrets import valid_name
-from node.problems import Refused, bad_parameter, invalid
+from node.problems import Refused, bad_parameter, invalid, refuse
 from node.schema import Secret, SecretChange
 from node.services.secrets.mesh_secrets import MeshSecrets
+from node.spec.isolation import owns_secret
 from node.spec.model import Section
 from node.spec.problems import MASK, Problems
 
@@ -35,6 +36,8 @@ async def store(request: web.Request) -> web.Response:
     check_parameters(request)
     name = _name(request)
     body = await _body(request)
+    known = [secret for secret in part(request, MeshSecrets).secrets() if secret.name == name]
+    record_change(request, {"hosts": known[0].hosts} if known else None, {"hosts": body.hosts, "value": MASK})
     return json_answer(await part(request, MeshSecrets).store(name, body.value, body.hosts))
 
 
@@ -45,7 +48,7 @@ async def delete(request: web.Request) -> web.Response:
 
 async def read(request: web.Request) -> web.Response:
     check_parameters(request)
-    return json_answer(part(request, MeshSecrets).secrets())
+    return json_answer(part(request, MeshSecrets).secrets(own_tenant(request)))
 
 
 def _name(request: web.Request) -> str:
@@ -53,6 +56,9 @@ def _name(request: web.Request) -> str:
     if not valid_name(name):
         allowed = "1 to 64 letters, digits, _ . -, not ending in .hosts or __HOSTS"
         raise bad_parameter("name", "is no name for a secret", value=name[:64], allowed=allowed)
+    own = own_tenant(request)
+    if own is not None and not owns_secret(own, name):
+        raise refuse(403, "tenant", f"the secrets of your tenant begin with its name: write {own}.{name}")
     return name
 
 
@@ -91,15 +97,15 @@ _SECRET = Parameter(
 ROUTES = (
     Route(
         method="GET", path="/v1/secrets", handler=read, name="list_secrets", tag="secrets", role="viewer",
-        about="The secrets of all live nodes, without their values.", answers={200: list[Secret]},
+        about="The secrets of all live nodes, without their values.", scope="tenant", answers={200: list[Secret]},
     ),
     Route(
         method="PUT", path=_PATH, handler=store, name="store_secret", about="Store a secret on all live nodes.",
-        tag="secrets", role="admin", parameters=(_SECRET,), body=SecretBody,
+        tag="secrets", role="admin", scope="tenant", parameters=(_SECRET,), body=SecretBody,
         answers={200: SecretChange}, problems=(422,),
     ),
     Route(
-        method="DELETE", path=_PATH, handler=delete, name="delete_secret", tag="secrets", role="admin",
+        method="DELETE", path=_PATH, handler=delete, name="delete_secret", tag="secrets", role="admin", scope="tenant",
         about="Delete a secret on all live nodes.", parameters=(_SECRET,), answers={200: SecretChange}, problems=(404,),
     ),
 )  # fmt: skip

@@ -14,7 +14,7 @@ from aiohttp import web
 from node.api.connections import CONNECTIONS
 from node.api.request import BODY_TIMEOUT, check_parameters, idempotency_key, parameter_flag, parameter_int
 from node.api.response import json_answer
-from node.api.route import KEY, NDJSON, Parameter, Route, part
+from node.api.route import KEY, NDJSON, Parameter, Route, own_tenant, part
 from node.problems import Refused, count_errors, problem, refuse
 from node.schema import BatchAnswer, Problem, RejectedLine
 from node.services.tasks.router import TaskRouter
@@ -45,8 +45,10 @@ PASSING = frozenset({429, 503, 507})
 class Batch:
     """One request's lines: what became of each."""
 
-    def __init__(self, tasks: TaskRouter, key: str, *, durability: int | None, force: bool) -> None:
-        self._tasks, self._checker = tasks, tasks.checker()
+    def __init__(
+        self, tasks: TaskRouter, key: str, *, durability: int | None, force: bool, own: str | None = None
+    ) -> None:
+        self._tasks, self._checker = tasks, tasks.checker(own)
         self._key = key
         self._durability = durability
         self._force = force
@@ -150,6 +152,7 @@ async def create_batch(request: web.Request) -> web.Response:
         key,
         durability=parameter_int(request, "durability", low=1, high=2),
         force=parameter_flag(request, "force"),
+        own=own_tenant(request),
     )
     try:
         async with contextlib.aclosing(read_groups(request)) as groups:
@@ -220,6 +223,7 @@ ROUTES = (
         about="Create many tasks, one JSON object a line; a wrong line does not keep back the others.",
         tag="tasks",
         role="operator",
+        scope="tenant",
         parameters=(
             DURABILITY,
             Parameter(
@@ -230,6 +234,6 @@ ROUTES = (
         body=str,
         media=(NDJSON,),
         answers={200: BatchAnswer},
-        problems=(415, 503, 507),
+        problems=(415, 429, 503, 507),
     ),
 )

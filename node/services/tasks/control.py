@@ -149,7 +149,7 @@ def identity(spec: TaskSpec, registry: Registry) -> Any:
     source = _weighty("collector", spec.source, registry)
     transforms = [_weighty("transform", table, registry) for table in spec.transform]
     covers = None if spec.range is None else spec.range.field  # coverage speaks of its values
-    return (source, spec.sink, transforms, spec.mode, spec.incremental, covers)
+    return (source, spec.sink, transforms, spec.mode, spec.incremental, covers, spec.isolated)
 
 
 def _weighty(kind: str, table: PluginTable, registry: Registry) -> PluginTable:

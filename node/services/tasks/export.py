@@ -6,8 +6,10 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple
 
+from node.execution.isolation import roots_for
 from node.execution.roots import FolderRoots
 from node.problems import Refused, refuse
+from node.schema import TenantPolicy
 from plugins.api import Permanent
 from plugins.files.sink import MANIFEST, SUFFIXES, above, placed
 from plugins.files.store import FolderStore, Store
@@ -29,23 +31,28 @@ class Published(NamedTuple):
 class Exporter:
     """Serves pieces of what is published below this node's roots."""
 
-    def __init__(self, roots: FolderRoots) -> None:
-        self._roots = roots
+    def __init__(
+        self, roots: FolderRoots, policy_of: Callable[[str], TenantPolicy | None] = lambda _: None
+    ) -> None:
+        self._roots, self._policy_of = roots, policy_of
         self._known: dict[str, tuple[Version, Published]] = {}
 
     async def piece(self, arguments: dict[str, Any]) -> Any:
         """`{data, next, seen}`: bytes from `[part, offset]` of the folder's manifest on; `next` null at the end.
 
         `seen`: the hash of the parts up to this one, which the next question repeats, so that the pieces are of one
-        result.
+        result. `tenant`: that of an isolated task.
         """
         path, file = placed(arguments["path"], arguments["plugin"])
+        roots, tenant = self._roots, arguments.get("tenant")
+        if tenant:
+            roots = roots_for(tenant, self._policy_of(tenant) or TenantPolicy(), roots)
         try:
-            store: Store = FolderStore(self._roots, path)
+            store: Store = FolderStore(roots, path)
             found = self._published(store, path)
             if file:  # the parts were joined when they were published
                 store, found = (
-                    FolderStore(self._roots, above(path)),
+                    FolderStore(roots, above(path)),
                     Published([{"file": file}], ["", found.seen[-1]]),
                 )
             return self._piece(store, found, arguments)
@@ -160,8 +167,11 @@ async def exported(
         raise refuse(503, "no-node", "no live node can reach the folder of this task")
     at: list[int] | None = [0, 0]
     seen = ""
+    place = {"path": sink["path"], "plugin": sink["plugin"]}
+    if needs["task"]["spec"].get("isolated"):
+        place["tenant"] = needs["task"]["tenant"]
     while at is not None:
-        answer = await ask(node, {"path": sink["path"], "plugin": sink["plugin"], "at": at, "seen": seen})
+        answer = await ask(node, {**place, "at": at, "seen": seen})
         seen = answer.get("seen", "")
         if answer["data"]:
             yield bytes(answer["data"])

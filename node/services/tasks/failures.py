@@ -16,10 +16,12 @@ class FailureReport:
     def __init__(self, tasks: TaskRouter) -> None:
         self._tasks = tasks
 
-    async def failures(self) -> Failures:
+    async def failures(self, tenant: str | None) -> Failures:
         pages = await asyncio.gather(
-            self._tasks.query(Query(state=("failed",), sort="-updated", limit=MOST)),
-            self._tasks.query(Query(state=("scheduled",), last_run="failed", sort="-updated", limit=MOST)),
+            self._tasks.query(Query(state=("failed",), tenant=tenant, sort="-updated", limit=MOST)),
+            self._tasks.query(
+                Query(state=("scheduled",), tenant=tenant, last_run="failed", sort="-updated", limit=MOST)
+            ),
         )
         groups: dict[str, list[Task]] = {}
         for task in (task for page in pages for task in page.items):

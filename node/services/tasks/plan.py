@@ -36,7 +36,7 @@ class SubmitPlans:
                 raise name_taken(name, several=bool(several))
 
     async def _plan(self, checked: Checked, *, force: bool) -> SubmitPlan:
-        spec, folders = checked.spec, self._host.health.spec_context().folders
+        spec, folders = checked.spec, self._tasks.checker().plugins_for(checked.spec).context.folders
         found = SubmitPlan(
             name=checked.name,
             tenant=checked.tenant,

@@ -57,6 +57,11 @@ class TaskReads:
         except KeyError:
             raise refuse(404, "not-found", f"there is no task {id_text}") from None
 
+    async def belongs(self, arguments: dict[str, Any]) -> None:
+        """Raises Refused 404 for a task of another tenant, in the same words as for no task."""
+        if self.known(arguments["id"]).entry.tenant != arguments["tenant"]:
+            raise refuse(404, "not-found", f"there is no task {arguments['id']}")
+
     async def task(self, arguments: dict[str, Any]) -> Any:
         return plain(self.reader(arguments["id"]).task())
 
@@ -206,7 +211,7 @@ class TaskReads:
 
     async def resolve(self, arguments: dict[str, Any]) -> Any:
         """Ids that begin with a prefix, in the given slots; at most three."""
-        prefix = arguments["prefix"]
+        prefix, tenant = arguments["prefix"], arguments.get("tenant")
         found = []
         for slot in arguments["slots"]:
             stem = f"{shown(slot)}-"
@@ -215,6 +220,8 @@ class TaskReads:
             for batch, _ in self._batches(slot):
                 if (stem + batch).startswith(prefix) or prefix.startswith(stem + batch):
                     ledger = self.compactor.read(slot, batch) or self.core.replicator.ledger(slot)
+                    if tenant and ledger.batches[batch].tenant != tenant:
+                        continue
                     ids = (f"{stem}{batch}{index:03x}" for index in ledger.batches[batch].present)
                     found += [i for i in ids if i.startswith(prefix)][:3]
         return found[:3]

@@ -17,7 +17,8 @@ from gossip.identity import NodeId
 from node.core import user_facts
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer, Operation, Routes, at_once
-from node.schema import Coverage, ErrorEntry, Page, ProblemItem, Run, Shard, Task, TaskSpec, Why
+from node.runtime.quotas import over_quota
+from node.schema import TERMINAL, Coverage, ErrorEntry, Page, ProblemItem, Run, Shard, Task, TaskSpec, Why
 from node.service import Host
 from node.services.tasks.control import Controls
 from node.services.tasks.export import Exporter, exported
@@ -64,7 +65,10 @@ class Query(msgspec.Struct, kw_only=True):
 
 
 class TaskRouter:
-    """`ref` is the id of a task, a unique beginning of an id, or a name together with the tenant."""
+    """`ref` is the id of a task, a unique beginning of an id, or a name together with the tenant.
+
+    With a `tenant`, the tasks of all other tenants do not exist.
+    """
 
     def __init__(self, host: Host) -> None:
         self._host, self.core, self._rpc = host, host.core, host.rpc
@@ -83,6 +87,7 @@ class TaskRouter:
             "submit": submits.submit,
             "submit_sinks": submits.submit_sinks,
             "control": controls.control,
+            "belongs": reads.belongs,
             "task": reads.task,
             "runs": reads.runs,
             "shards": reads.shards,
@@ -93,13 +98,14 @@ class TaskRouter:
             "query": reads.query,
             "sorted": reads.sorted,
             "resolve": reads.resolve,
-            "piece": Exporter(self._host.roots).piece,
+            "piece": Exporter(self._host.roots, self._host.quotas.policy_of).piece,
             "nearness": LatencyProbe(self._host.rules).operation,
         }
 
-    def checker(self) -> SpecChecker:
-        """Checks specs by what this node and the mesh have now."""
-        return SpecChecker(self._host.registry, self._host.health.spec_context())
+    def checker(self, own: str | None = None) -> SpecChecker:
+        """Checks specs by what this node and the mesh have now. `own`: the tenant of the sender's token."""
+        host = self._host
+        return SpecChecker(host.registry, host.health.spec_context(), tenants=host.quotas.tenants, own=own)
 
     # ---- routing
 
@@ -155,16 +161,21 @@ class TaskRouter:
     async def _id(self, ref: str, tenant: str | None) -> TaskId:
         """Raises Refused 404, 409."""
         task = parse(ref)
-        if task is not None:
-            return task
+        if task is None:
+            return await self._by_name(ref, tenant)
+        if tenant:
+            await self.ask_slot(task.slot, "belongs", {"id": str(task), "tenant": tenant})
+        return task
+
+    async def _by_name(self, ref: str, tenant: str | None) -> TaskId:
         named = await self.homes.named(ref, tenant or "default", self.ask_slot)
         if named is None and (sinks := await self.homes.sinks(ref, tenant or "default", self.ask_slot)):
             message = f"task {ref} has several sinks; name one of its tasks"
             errors = [ProblemItem(pointer="", message=message, allowed=list(sinks))]
             raise refuse(409, "several-sinks", message, errors=errors)
-        return named or await self._by_prefix(ref)
+        return named or await self._by_prefix(ref, tenant)
 
-    async def _by_prefix(self, ref: str) -> TaskId:
+    async def _by_prefix(self, ref: str, tenant: str | None) -> TaskId:
         if not any(ref.startswith(f"{region}-") for region in self.routes.regions()):
             raise refuse(
                 404, "not-found", f"there is no task {ref!r}; give an id, the beginning of one, or a name"
@@ -172,7 +183,7 @@ class TaskRouter:
         by_node, _ = self.routes.by_node()
         found: set[str] = set()
         for slots in by_node.values():
-            arguments = {"prefix": ref, "slots": slots}
+            arguments = {"prefix": ref, "tenant": tenant, "slots": slots}
             answers = await self._rpc.call_all(self.core.ownership.live(), "resolve", arguments)
             found.update(task for answer in answers.values() for task in answer or ())
         if len(found) != 1:
@@ -215,7 +226,12 @@ class TaskRouter:
             operation, arguments["submission"] = "submit", submissions[0]
         else:
             operation, arguments["submissions"] = "submit_sinks", submissions
-        answer = await self.ask_slot(groups[0].slot, operation, arguments, write=True)
+        reserved, answer = await self._reserve(tenant, groups), None
+        try:
+            answer = await self.ask_slot(groups[0].slot, operation, arguments, write=True)
+        finally:
+            if not (answer and answer["created"]):
+                self._host.quotas.release(tenant, reserved)
         return Submitted(
             ids=[task for group in groups for task in group.ids],
             created=answer["created"],
@@ -223,8 +239,27 @@ class TaskRouter:
             tasks=[self._task(task) for task in answer.get("tasks", [answer.get("task")]) if task],
         )
 
+    async def _reserve(self, tenant: str, groups: Sequence[user_facts.Submission]) -> int:
+        """Count the tasks against the quotas, and return their number. A request that is sent again passes for free."""
+        count = sum(len(group.ids) for group in groups)
+        try:
+            self._host.quotas.reserve(tenant, count)
+        except Refused:
+            with contextlib.suppress(Refused):
+                for group in groups:
+                    await self.ask_slot(group.slot, "task", {"id": group.ids[0]})
+                return 0
+            raise
+        return count
+
     async def admit(self, specs: Sequence[Checked]) -> list[bytes]:
-        """The canonical specs of one tenant. Raises Refused if a service does not admit them."""
+        """The canonical specs of one tenant. Raises Refused if a quota or a service does not admit them."""
+        if (exhausted := self._host.quotas.exhausted(specs[0].tenant)) is not None:
+            raise over_quota(exhausted)
+        return await self.ask_services(specs)
+
+    async def ask_services(self, specs: Sequence[Checked]) -> list[bytes]:
+        """As `admit`, but a tenant at its quota passes: it may still change its tasks."""
         datas = [checked.data for checked in specs]
         for service in self._host.services:
             for check in service.checks:
@@ -308,7 +343,11 @@ class TaskRouter:
         return Page(items=answer["items"], next=answer["next"])
 
     async def why(self, ref: str, *, tenant: str | None) -> Why:
-        return why(await self._ask(ref, tenant, "needs"))
+        needs = await self._ask(ref, tenant, "needs")
+        found = why(needs)
+        if found.state not in TERMINAL:
+            found.reasons[:0] = self._host.quotas.delays(needs["task"]["tenant"])
+        return found
 
     async def query(self, query: Query) -> Page:
         """One page over all slots. Each node is asked once; the answers are merged by id, or as `sort` says."""

@@ -41,9 +41,11 @@ from node.api.route import (
     Handler,
     Parameter,
     Route,
+    own_tenant,
     part,
+    record_change,
 )
-from node.problems import bad_parameter, invalid
+from node.problems import Refused, bad_parameter, invalid
 from node.schema import (
     TASK_STATES,
     TERMINAL,
@@ -75,7 +77,7 @@ async def create(request: web.Request) -> web.Response:
     check_parameters(request, "durability", "force")
     key, value = idempotency_key(request), decode_task(request, await read_body(request))
     with refused_if_invalid():
-        specs = part(request, TaskRouter).checker().check_file(value)
+        specs = part(request, TaskRouter).checker(own_tenant(request)).check_file(value)
     submitted = await part(request, TaskRouter).submit(
         specs,
         key=key,
@@ -94,7 +96,7 @@ async def plan(request: web.Request) -> web.Response:
     check_parameters(request, "force")
     value = decode_task(request, await read_body(request))
     with refused_if_invalid():
-        specs = part(request, TaskRouter).checker().check_file(value)
+        specs = part(request, TaskRouter).checker(own_tenant(request)).check_file(value)
     return json_answer(await part(request, SubmitPlans).plan(specs, force=parameter_flag(request, "force")))
 
 
@@ -115,7 +117,7 @@ def query_of(request: web.Request) -> Query:
     _check_states("last_run", [last_run] if last_run else [], sorted(TERMINAL))
     return Query(
         state=states,
-        tenant=request.query.get("tenant"),
+        tenant=tenant_of(request),
         name=request.query.get("name"),
         last_run=last_run,
         limit=parameter_int(request, "limit", low=1, high=MAX_LIMIT) or 100,
@@ -154,7 +156,7 @@ async def read(request: web.Request) -> web.Response:
 async def read_failures(request: web.Request) -> web.Response:
     """Retry all tasks of a group when its cause is removed."""
     check_parameters(request)
-    return json_answer(await part(request, FailureReport).failures())
+    return json_answer(await part(request, FailureReport).failures(own_tenant(request)))
 
 
 DURABILITY = Parameter(
@@ -192,6 +194,7 @@ TASKS_ROUTES = (
         about="Create a task. The same named task again: 200 and a new run, unless it is incremental and not over.",
         tag="tasks",
         role="operator",
+        scope="tenant",
         parameters=(
             DURABILITY,
             FORCE,
@@ -200,7 +203,7 @@ TASKS_ROUTES = (
         body=TaskFile,
         media=(JSON, TOML),
         answers={201: Task | list[Task], 200: Task | list[Task]},
-        problems=(409, 422, 503, 507),
+        problems=(409, 422, 429, 503, 507),
     ),
     Route(
         method="POST",
@@ -210,11 +213,12 @@ TASKS_ROUTES = (
         about="What a submit would do with this task, or with each of those for its `sinks`. It changes nothing.",
         tag="tasks",
         role="operator",
+        scope="tenant",
         parameters=(FORCE,),
         body=TaskFile,
         media=(JSON, TOML),
         answers={200: list[SubmitPlan]},
-        problems=(404, 409, 422, 503),
+        problems=(404, 409, 422, 429, 503),
     ),
     Route(
         method="GET",
@@ -224,6 +228,7 @@ TASKS_ROUTES = (
         about="A page of the tasks that match.",
         tag="tasks",
         role="viewer",
+        scope="tenant",
         parameters=(
             *FILTERS,
             Parameter(
@@ -243,6 +248,7 @@ TASKS_ROUTES = (
         about="Why tasks failed: one group for each cause, from the 1000 tasks that failed last.",
         tag="tasks",
         role="viewer",
+        scope="tenant",
         answers={200: Failures},
         problems=(503,),
     ),
@@ -254,6 +260,7 @@ TASKS_ROUTES = (
         about="One task, by id, unique prefix of an id, or name. Its revision is the ETag.",
         tag="tasks",
         role="viewer",
+        scope="tenant",
         parameters=(TENANT,),
         answers={200: Task},
         problems=(404, 409, 503),
@@ -279,7 +286,8 @@ async def patch(request: web.Request) -> web.Response:
 async def replace(request: web.Request) -> web.Response:
     value = decode_task(request, await read_body(request))
     with refused_if_invalid():
-        spec = part(request, TaskRouter).checker().check_object(value)
+        spec = part(request, TaskRouter).checker(own_tenant(request)).check_object(value)
+    await part(request, TaskRouter).ask_services([spec])
     return await _control(request, "replace", {"spec": spec.data})
 
 
@@ -291,17 +299,25 @@ async def delete(request: web.Request) -> web.Response:
 async def _control(request: web.Request, action: str, arguments: dict[str, Any]) -> web.Response:
     check_parameters(request, "tenant")
     key = idempotency_key(request)
+    before = None
+    with contextlib.suppress(Refused):  # the change itself says what is wrong
+        before = await part(request, TaskRouter).get(ref_of(request), tenant=tenant_of(request))
     task = await part(request, TaskRouter).control(
         ref_of(request), action, arguments, tenant=tenant_of(request), if_match=if_match(request), key=key
     )
+    record_change(request, _audited(before), None if action == "delete" else _audited(task))
     return task_answer(task, headers={"Idempotency-Key": key})
+
+
+def _audited(task: Task | None) -> dict[str, Any] | None:
+    return None if task is None else {**task.spec, "priority": task.priority, "state": task.state}
 
 
 async def act_many(request: web.Request) -> web.Response:
     """A forgotten filter must not stop everything: without one, `all=true` says that all are meant."""
     check_parameters(request, "state", "tenant", "name", "last_run", "all")
     query = query_of(request)
-    filters = (query.state, query.tenant, query.name, query.last_run)
+    filters = (query.state, request.query.get("tenant"), query.name, query.last_run)
     if not (any(filters) or parameter_flag(request, "all")):
         raise bad_parameter(
             "all",
@@ -321,6 +337,7 @@ async def _many(request: web.Request, query: Query) -> web.Response:
     told = await part(request, TaskRouter).control_many(
         action, query, await _arguments(request, action), key=key
     )
+    record_change(request, None, {"tasks": told})
     return json_answer(Told(told=told), headers={"Idempotency-Key": key})
 
 
@@ -345,6 +362,7 @@ def _act_route(
             about=about.replace("{action}", action.capitalize()),
             tag="control",
             role="operator",
+            scope="tenant",
             parameters=(*parameters, KEY),
             body=RetryBody if action == "retry" else Nothing,
             body_required=False,
@@ -364,6 +382,7 @@ def _change_route(method: str, handler: Any, about: str, body: Any) -> Route:
         about=about,
         tag="control",
         role="operator",
+        scope="tenant",
         parameters=(TENANT, IF_MATCH, KEY),
         body=body,
         media=(JSON, TOML) if method == "PUT" else (JSON,),
@@ -469,6 +488,7 @@ def _route(
         about=about,
         tag="tasks",
         role="viewer",
+        scope="tenant",
         parameters=(TENANT, *parameters),
         answers={200: answer},
         answer_media=(JSON, NDJSON) if lines else (JSON,),
@@ -493,6 +513,7 @@ DETAILS_ROUTES = (
         about="The published rows as one file.",
         tag="tasks",
         role="viewer",
+        scope="tenant",
         parameters=(TENANT,),
         answers={200: str},
         answer_media=(BYTES,),

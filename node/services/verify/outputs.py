@@ -15,8 +15,10 @@ from node.clock import wall_ms
 from node.core.machine import Core
 from node.core.scheduling.eligibility import root_refusals
 from node.core.task_view import TaskReader
-from node.execution.roots import FolderRoots
+from node.execution.roots import DEFAULT, FolderRoots, split
 from node.runtime.driver import CoreDriver
+from node.schema import PluginTable, TaskSpec
+from node.spec.isolation import own_folder
 from plugins.api import Permanent
 from plugins.files.commits import Chain, markers
 from plugins.files.manifest import judge, manifest
@@ -246,7 +248,7 @@ class Answers:
             "id": str(reader.id),
             "mode": reader.effective.spec.mode,
             "state": state,
-            "paths": [placed(sink["path"], sink["plugin"])[0] for sink in sinks],
+            "paths": [_folder_of(sink, reader.effective.spec) for sink in sinks],
             "only": len(reader.effective.spec.sink) == 1,
             "written": _written(reader),
             "gaps": coverage.gaps if state in ("succeeded", "partial") else [],
@@ -260,6 +262,13 @@ class Answers:
         facts = self._core.steward.leasing.facts.items()
         able = [node for node, told in facts if node in live and not root_refusals(node, told, needs)]
         return sorted(able, key=lambda node: (node != self._core.me, node))
+
+
+def _folder_of(sink: PluginTable, spec: TaskSpec) -> str:
+    """As a path in the roots of the node."""
+    path = placed(sink["path"], sink["plugin"])[0]
+    root, relative = split(path)
+    return f"{own_folder(spec.tenant)}/{relative}" if spec.isolated and root == DEFAULT else path
 
 
 def _written(reader: TaskReader) -> dict[str, int]:

@@ -31,6 +31,8 @@ def values(schema: dict[str, Any]) -> st.SearchStrategy[Any]:
         return values(DOCUMENT["components"]["schemas"][schema["$ref"].rpartition("/")[2]])
     if "anyOf" in schema:
         return st.one_of(*map(values, schema["anyOf"]))
+    if schema.get("format") == "cidr":
+        return st.ip_addresses().map(str)
     if "enum" in schema:
         return st.sampled_from(schema["enum"])
     kinds = schema.get("type", ["string", "number"])
@@ -47,7 +49,13 @@ def _of_type(kind: str, schema: dict[str, Any]) -> st.SearchStrategy[Any]:
         case "integer":
             return st.integers(low, high)
         case "number":
-            return st.floats(schema.get("exclusiveMinimum", low), high, allow_nan=False, allow_infinity=False)
+            return st.floats(
+                schema.get("exclusiveMinimum", low),
+                high,
+                exclude_min="exclusiveMinimum" in schema,
+                allow_nan=False,
+                allow_infinity=False,
+            )
         case "string" if "pattern" in schema:
             return st.from_regex(re.compile(schema["pattern"], re.ASCII)).map(lambda text: text.rstrip("\n"))
         case "string":

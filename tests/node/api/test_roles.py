@@ -69,5 +69,6 @@ async def test_the_description_names_the_role(http: ClientSession) -> None:
         paths = (await response.json())["paths"]
     assert paths["/v1/tasks"]["post"]["security"] == [{"token": ["operator"]}]
     assert "403" in paths["/v1/tasks"]["post"]["responses"]
-    assert "403" not in paths["/v1/tasks"]["get"]["responses"]
+    assert paths["/v1/tasks"]["get"]["x-scope"] == "tenant"
+    assert "403" not in paths["/healthz"]["get"]["responses"]
     assert paths["/healthz"]["get"]["security"] == []

@@ -23,7 +23,7 @@ NEVER = {
     ("delete_task", 413): "only a retry carries dead letters",
 }
 """What the walk over the source cannot tell."""
-PASSED_ON = {"create_tasks": {503, 507}}
+PASSED_ON = {"create_tasks": {429, 503, 507}}
 """Refusals that a handler gathers first."""
 UNCHECKED = {"read_openapi", "healthz", "readyz", "read_page", "read_page_file"}
 """They look at no parameter."""

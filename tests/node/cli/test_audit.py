@@ -29,3 +29,13 @@ def test_it_shows_and_verifies(mesh: RunningNode, capsys: Capture) -> None:
         assert "was changed" in capsys.readouterr().out
     finally:
         path.write_bytes(true)
+
+
+def test_an_export_has_each_entry_once(
+    mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.cli.audit.PAGE", 3)
+    for number in range(8):
+        run(["access", "revoke", f"paged-{number}"])
+    assert run(["audit", "--on", "paged-", "--limit", "0", "-o", "jsonl"]) == OK
+    assert "".join(json.loads(line)["on"][-1] for line in capsys.readouterr().out.splitlines()) == "01234567"

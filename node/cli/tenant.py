@@ -1,0 +1,128 @@
+"""The commands for tenants: create, list, show, change and delete them."""
+
+from collections.abc import Callable
+from typing import Annotated, Any
+from urllib.parse import quote
+
+import msgspec
+from cyclopts import Parameter
+
+from node.cli.failures import OK, USAGE, Failure
+from node.cli.output import emit, facts
+from node.cli.session import DEFAULT, Endpoint, Output, call
+from node.schema import GRANTS, QUOTAS, Tenant, TenantPolicy
+from node.spec.isolation import own_folder
+
+KEYS = TenantPolicy.__struct_fields__
+Name = Annotated[str, Parameter(name="name", help="The name of the tenant.")]
+Change = Annotated[str, Parameter(name="key=value", help=f"The keys: {', '.join(KEYS)}.")]
+
+
+def create(name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+    """Create a tenant. Its new tasks use only its own folder, its own secrets and public addresses.
+
+    For example:
+
+        collect tenant create sales weight=3 tasks=1000 bytes_per_day=50GB
+        collect access create anna --role admin --tenant sales
+    """
+    return _print(_ask(endpoint, "POST", name, _body(changes, TenantPolicy)), output)
+
+
+def change(name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+    """Change what a tenant may use. `none` removes a quota or empties a list, and `+=` adds to a list.
+
+    For example:
+
+        collect tenant set sales running=8 submit_rate=50/s tasks=none
+        collect tenant set sales roots=crm,exports networks+=10.1.0.0/16
+    """
+    if not changes:
+        raise Failure(f"name at least one change, such as: collect tenant set {name} weight=3", USAGE)
+    body = _body(changes, lambda: _ask(endpoint, "GET", name).policy)
+    return _print(_ask(endpoint, "PATCH", name, body), output)
+
+
+def show(name: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+    """Show what a tenant may use, and what it uses.
+
+    For example:
+
+        collect tenant show sales
+    """
+    return _print(_ask(endpoint, "GET", name), output)
+
+
+def list_tenants(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+    """List the tenants, with their quotas and their use.
+
+    For example:
+
+        collect tenant list
+    """
+    found = call(endpoint, lambda client: client.request("GET", "/v1/tenants", list[Tenant]))
+    emit(found, [_row(tenant) for tenant in found], output)
+    return OK
+
+
+def delete(name: Name, *, endpoint: Endpoint = DEFAULT) -> int:
+    """Delete a tenant that has no tasks, and revoke its tokens. Its folder and its secrets stay.
+
+    For example:
+
+        collect tenant delete sales
+    """
+    print(f"{_ask(endpoint, 'DELETE', name).name}: deleted")
+    return OK
+
+
+def _ask(endpoint: Endpoint, method: str, name: str, body: bytes = b"") -> Tenant:
+    path = f"/v1/tenants/{quote(name, safe='')}"
+    return call(endpoint, lambda client: client.request(method, path, Tenant, body=body))
+
+
+def _body(changes: tuple[str, ...], current: Callable[[], TenantPolicy]) -> bytes:
+    found: dict[str, Any] = {}
+    for text in changes:
+        key, _, value = text.partition("=")
+        if value and key.endswith("+") and (key[:-1] in GRANTS):
+            key = key[:-1]
+            found[key] = sorted({*(found.get(key) or getattr(current(), key)), *value.split(",")})
+        elif value and key in KEYS:
+            found[key] = None if value == "none" else value.split(",") if key in GRANTS else _number(value)
+        else:
+            raise Failure(f"{text!r}: write key=value, with one of the keys {', '.join(KEYS)}", USAGE)
+    return msgspec.json.encode(found)
+
+
+def _number(text: str) -> Any:
+    """The node reads amounts such as 50GB."""
+    try:
+        return msgspec.json.decode(text)
+    except msgspec.DecodeError:
+        return text
+
+
+def _print(tenant: Tenant, output: Output) -> int:
+    if output == "table":
+        folder = None if tenant.name == "default" else own_folder(tenant.name)
+        grants = {key: ", ".join(getattr(tenant.policy, key)) or None for key in GRANTS}
+        print(facts({**_row(tenant), "folder": folder, **grants, "held": tenant.held}))
+    else:
+        emit(tenant, [_row(tenant)], output)
+    return OK
+
+
+def _row(tenant: Tenant) -> dict[str, Any]:
+    return {
+        "name": tenant.name,
+        "weight": f"{tenant.policy.weight:g}",
+        **{quota: _use(tenant, quota) for quota in QUOTAS},
+    }
+
+
+def _use(tenant: Tenant, quota: str) -> str | None:
+    used, limit = tenant.used.get(quota), getattr(tenant.policy, quota)
+    if quota == "submit_rate":
+        return None if limit is None else f"{limit:g}/s"
+    return " of ".join(f"{number:,}" for number in (used, limit) if number is not None) or None

@@ -1,0 +1,126 @@
+"""Decides whether a tenant may submit more, from what the mesh has lately used. `node.services.tenants` counts that."""
+
+import math
+import time
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from node.clock import boottime
+from node.core.task_view import instant
+from node.problems import Refused, problem
+from node.schema import ProblemItem, TenantPolicy
+
+DAY = 86_400
+BURST = 1.0
+"""Seconds of `submit_rate` that may be used at once."""
+COUNTED_WITHIN = 3.0
+"""Seconds until the count of the mesh includes a new task."""
+NO_LIMITS = TenantPolicy()
+
+
+class Excess(NamedTuple):
+    """A tenant is at a quota. `until`: seconds from now, or what must happen first."""
+
+    tenant: str
+    quota: str
+    limit: float
+    state: str
+    until: float | str
+
+    def __str__(self) -> str:
+        tenant, quota, limit, state, until = self
+        when = until if isinstance(until, str) else instant(round(time.time() + until) * 1000)
+        return f"the tenant {tenant} {state}, and its quota {quota} is {limit:,}: it must wait until {when}"
+
+
+def over_quota(excess: Excess) -> Refused:
+    tenant, quota, limit, _, until = excess
+    remedy = f"an admin of the mesh raises it with `collect tenant set {tenant} {quota}=NUMBER`"
+    item = ProblemItem(
+        pointer="/tenant", message="is at its quota", value=quota, allowed=limit, remedy=remedy
+    )
+    return Refused(
+        problem(429, "quota", str(excess), errors=[item]),
+        retry_after=None if isinstance(until, str) else until,
+    )
+
+
+class Quotas:
+    """`used`: tenant -> quota -> its use in the mesh. `submitted`: tenant -> the tasks that this node has admitted."""
+
+    def __init__(self, clock: Callable[[], float] = boottime) -> None:
+        self.tenants: Mapping[str, TenantPolicy] = {}
+        self.used: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self.submitted = Counter[str]()
+        self._clock = clock
+        self._recent: defaultdict[str, deque[tuple[float, int]]] = defaultdict(deque)
+        self._paid_at: dict[str, float] = {}
+        """Tenant -> when its rate has made up for all its submits."""
+
+    def policy_of(self, tenant: str) -> TenantPolicy | None:
+        return self.tenants.get(tenant)
+
+    def exhausted(self, tenant: str) -> Excess | None:
+        """Why the tenant may collect nothing now."""
+        policy = self.tenants.get(tenant, NO_LIMITS)
+        for quota in ("storage", "records_per_day", "bytes_per_day"):
+            limit = getattr(policy, quota)
+            if limit is not None and (used := self.used[tenant][quota]) >= limit:
+                until = "files are removed from its folder" if quota == "storage" else DAY - time.time() % DAY
+                return Excess(tenant, quota, limit, f"has used about {used:,}", until)
+        return None
+
+    def delays(self, tenant: str) -> list[str]:
+        """For `collect why`: the quota that keeps shards of the tenant waiting."""
+        if (exhausted := self.exhausted(tenant)) is not None:
+            return [str(exhausted)]
+        most = self.tenants.get(tenant, NO_LIMITS).running
+        if most is not None and self.used[tenant]["running"] >= most:
+            return [f"the tenant {tenant} runs as many shards as its quota running allows, {most:,}"]
+        return []
+
+    def reserve(self, tenant: str, count: int) -> None:
+        """Count new tasks. Raises Refused 429, and then counts nothing."""
+        policy = self.tenants.get(tenant, NO_LIMITS)
+        if policy.tasks is not None and (used := self.used[tenant]["tasks"]) + count > policy.tasks:
+            state = f"has {used:,} tasks that have not ended and submits {count:,} more"
+            raise over_quota(Excess(tenant, "tasks", policy.tasks, state, "tasks have ended or are deleted"))
+        if (rate := policy.submit_rate) is not None:
+            ahead = self._paid_at.get(tenant, -math.inf) - self._clock()
+            if (wait := ahead - max(0.0, BURST - 1 / rate)) > 0:
+                state = f"is {math.ceil(ahead * rate):,} tasks ahead of its rate a second"
+                raise over_quota(Excess(tenant, "submit_rate", round(rate, 6), state, min(wait, 365 * DAY)))
+        self._add(tenant, count)
+
+    def release(self, tenant: str, count: int) -> None:
+        """Reserved tasks were not created."""
+        self._add(tenant, -count)
+
+    def _add(self, tenant: str, count: int) -> None:
+        if tenant in self.tenants:
+            self.submitted[tenant] += count
+            self.charge_rate(tenant, count)
+            if self.tenants[tenant].tasks is not None:
+                self.used[tenant]["tasks"] += count
+                self._recent[tenant].append((self._clock(), count))
+
+    def charge_rate(self, tenant: str, count: int) -> None:
+        """Some node has admitted these tasks."""
+        if (rate := self.tenants.get(tenant, NO_LIMITS).submit_rate) is not None:
+            self._paid_at[tenant] = max(self._paid_at.get(tenant, -math.inf), self._clock()) + count / rate
+
+    def apply(self, tenants: Mapping[str, TenantPolicy]) -> None:
+        """A new rate counts at once, whatever the tenant owed under the old one."""
+        for tenant, before in self.tenants.items():
+            if tenants.get(tenant, NO_LIMITS).submit_rate != before.submit_rate:
+                self._paid_at.pop(tenant, None)
+        self.tenants = tenants
+
+    def counted(self, tenant: str, used: Counter[str]) -> None:
+        """Take a new count of the mesh. It may or may not include the latest tasks, so they stay reserved."""
+        recent = self._recent[tenant]
+        while recent and recent[0][0] < self._clock() - COUNTED_WITHIN:
+            recent.popleft()
+        at_most = min(self.used[tenant]["tasks"], used["tasks"] + sum(count for _, count in recent))
+        self.used[tenant] = Counter({**used, "tasks": max(used["tasks"], at_most)})

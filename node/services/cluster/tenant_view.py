@@ -1,0 +1,108 @@
+"""The mesh as a tenant sees it: its own tasks and rates, and which nodes live.
+
+The load of nodes and the reasons for the health of the mesh are left out, because they tell of other tenants.
+"""
+
+import asyncio
+from collections import Counter, deque
+from itertools import pairwise, zip_longest
+from typing import Any, NamedTuple
+
+import msgspec
+
+from node.clock import boottime
+from node.schema import Concern, MeshHealth, MeshOverview, Node
+from node.service import Host
+from node.services.cluster.overview import Overview
+
+STEP = 5.0
+STEPS = 120
+"""Of the history: ten minutes."""
+SUMMARIES = {
+    "good": "all nodes work",
+    "impaired": "tasks run, but the mesh needs its admin",
+    "failing": "some tasks cannot continue: the mesh needs its admin",
+}
+
+
+class Sample(NamedTuple):
+    """Tenant -> what this node has counted until then."""
+
+    at: float
+    runs: Counter[str]
+    records: Counter[str]
+
+
+class TenantView:
+    def __init__(self, host: Host, mesh: Overview) -> None:
+        self._host, self._mesh = host, mesh
+        self._samples = deque([self._sample()], maxlen=STEPS + 1)
+
+    def _sample(self) -> Sample:
+        counters, runs = self._host.core.steward.results.counters, Counter[str]()
+        for (tenant, _), number in counters.runs.items():
+            runs[tenant] += number
+        return Sample(boottime(), runs, counters.records["written"].copy())
+
+    def record(self) -> None:
+        """Call it every `STEP` seconds."""
+        self._samples.append(self._sample())
+
+    async def status(self, arguments: dict[str, Any]) -> Any:
+        """For another node: the part of this node."""
+        tenant, counts = arguments["tenant"], await self._host.counts.read()
+        samples = list(self._samples)
+        return {
+            "tasks": {state: number for (owner, state), number in counts.items() if owner == tenant},
+            "load": _rates(tenant, samples[-2:][0], self._sample()),
+            "history": [_rates(tenant, *pair)["records_per_s"] for pair in pairwise(samples)],
+        }
+
+    async def overview(self, tenant: str) -> MeshOverview:
+        live = self._host.core.ownership.live()
+        mesh, answers = await asyncio.gather(
+            self._mesh.cluster(), self._host.rpc.call_all(live, "tenant-status", {"tenant": tenant})
+        )
+        parts = {str(node): answer for node, answer in answers.items() if answer}
+        tasks = sum((Counter(part["tasks"]) for part in parts.values()), Counter[str]())
+        newest_first = zip_longest(*(reversed(part["history"]) for part in parts.values()), fillvalue=0.0)
+        health = self._health(tenant, mesh.health)
+        return MeshOverview(
+            id=mesh.id,
+            node=mesh.node,
+            nodes=[_node(node, parts.get(node.id, {})) for node in mesh.nodes],
+            slots=mesh.slots,
+            tasks=dict(tasks),
+            tasks_per_s=sum(part["load"]["tasks_per_s"] for part in parts.values()),
+            records_per_s=sum(part["load"]["records_per_s"] for part in parts.values()),
+            backlog=tasks["pending"],
+            as_of=mesh.as_of,
+            warnings=[concern.what for concern in health.concerns],
+            health=health,
+            history=[sum(each) for each in newest_first][::-1],
+            history_step=STEP,
+            tenant=tenant,
+        )
+
+    def _health(self, tenant: str, mesh: MeshHealth | None) -> MeshHealth:
+        if (exhausted := self._host.quotas.exhausted(tenant)) is not None:
+            concern = Concern(
+                id="quota", what=str(exhausted), remedy="ask an admin of the mesh", failing=True
+            )
+            return MeshHealth(
+                state="failing", summary="your tasks wait: a quota is used up", concerns=[concern]
+            )
+        state = mesh.state if mesh else "good"
+        return MeshHealth(state=state, summary=SUMMARIES[state])
+
+
+def _rates(tenant: str, before: Sample, after: Sample) -> dict[str, float]:
+    seconds = max(after.at - before.at, 0.001)
+    return {
+        "tasks_per_s": round((after.runs[tenant] - before.runs[tenant]) / seconds, 1),
+        "records_per_s": round((after.records[tenant] - before.records[tenant]) / seconds, 1),
+    }
+
+
+def _node(node: Node, part: dict[str, Any]) -> Node:
+    return msgspec.structs.replace(node, load=part.get("load", {}), reason=None, drain=None)

@@ -1,0 +1,50 @@
+"""What each node has counted for each tenant today. Counts outlast a restart of this node and the death of others."""
+
+import asyncio
+import contextlib
+import time
+from pathlib import Path
+
+import msgspec
+from structlog import get_logger
+
+from node.runtime.quotas import DAY
+from state.storage.durable import replace_file
+
+VERSION = 1
+Counts = dict[str, dict[str, dict[str, int]]]
+"""Tenant -> quota -> node -> count."""
+
+log = get_logger(__name__)
+
+
+class DailyCounts:
+    def __init__(self, path: Path) -> None:
+        self._path, self._day, self._counts = path, 0, Counts()
+        self._changed = False
+        with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):  # the day then begins anew
+            _, self._day, self._counts = msgspec.json.decode(path.read_bytes(), type=tuple[int, int, Counts])
+
+    def today(self) -> int:
+        """Days since 1970. The counts of an earlier day are dropped."""
+        if (day := int(time.time() // DAY)) != self._day:
+            self._day, self._counts = day, {}
+        return day
+
+    def of(self, tenant: str, quota: str) -> dict[str, int]:
+        """Node -> count."""
+        return self._counts.setdefault(tenant, {}).setdefault(quota, {})
+
+    def raise_to(self, tenant: str, quota: str, node: str, count: int) -> None:
+        if count > self.of(tenant, quota).get(node, 0):
+            self.of(tenant, quota)[node], self._changed = count, True
+
+    async def save(self) -> None:
+        if self._changed:
+            self._changed = False
+            try:
+                await asyncio.to_thread(
+                    replace_file, self._path, msgspec.json.encode((VERSION, self._day, self._counts))
+                )
+            except OSError as error:
+                log.warning("the daily use of the tenants was not saved", error=error.strerror)

@@ -1,0 +1,101 @@
+"""Applies the tenants of the settings to this node, and keeps their use up to date."""
+
+import asyncio
+import contextlib
+import re
+from collections.abc import Iterable, Iterator
+
+from aiohttp import web
+
+from node.api.route import own_tenant
+from node.clock import boottime
+from node.config.tenants import TENANTS
+from node.problems import refuse
+from node.schema import NAME, QUOTAS
+from node.service import Host, Metric, Service
+from node.services.tenants import routes
+from node.services.tenants.tenants import Tenants
+from node.services.tenants.usage import Usage
+from node.spec.isolation import DEFAULT, own_folder
+
+EVERY = 0.5
+"""Seconds between two counts of a small mesh. Nodes ask each other only while some tenant has a quota."""
+CALLS = 20
+"""Nodes that this node asks in a second, at most."""
+DISK_EVERY = 5.0
+DISK_SHARE = 0.02
+"""Of the time, at most, the node measures folders."""
+
+
+class TenantService(Service):
+    routes = routes.ROUTES
+    settings = (TENANTS,)
+
+    def __init__(self, host: Host) -> None:
+        super().__init__(host)
+        self._usage = Usage(host)
+        self.parts = (Tenants(host, self._usage),)
+        self.calls = {"tenant-use": self._usage.answer}
+        self.guards = (self._require_tenant,)
+        host.settings.listen(TENANTS.prefix, self._apply)
+
+    def _apply(self) -> None:
+        host, known = self.host, self.host.settings.all(TENANTS)
+        tenants = {name: policy for name, policy in known.items() if re.match(str(NAME.pattern), name)}
+        host.quotas.apply(tenants)
+        host.core.table.backlog.weights = {name: policy.weight for name, policy in tenants.items()}
+        self._usage.limit()
+        if (root := host.roots.folders().get(DEFAULT)) is not None:
+            for name in tenants.keys() - {DEFAULT}:
+                with contextlib.suppress(OSError):  # a task that needs the folder reports it
+                    (root / own_folder(name)).mkdir(parents=True, exist_ok=True)
+
+    async def _require_tenant(self, request: web.Request) -> None:
+        """A rollback of the settings can remove a tenant and leave its tokens."""
+        own = own_tenant(request)
+        if own is not None and own not in self.host.quotas.tenants:
+            raise refuse(
+                403, "tenant", f"your token is for the tenant {own!r}, which does not exist on this node"
+            )
+
+    def _limits(self) -> Iterator[tuple[str, str, float]]:
+        """Tenant, quota, limit."""
+        for name, policy in self.host.quotas.tenants.items():
+            yield from (
+                (name, quota, limit) for quota in QUOTAS if (limit := getattr(policy, quota)) is not None
+            )
+
+    async def metrics(self) -> Iterable[Metric]:
+        fullest: dict[str, float] = {}
+        for name, quota, limit in self._limits():
+            if quota not in ("running", "submit_rate"):  # they only slow the tenant down
+                share = self.host.quotas.used[name][quota] / limit if limit else 1.0
+                fullest[name] = max(share, fullest.get(name, 0.0))
+        about = "How full the fullest quota of the tenant is in the whole mesh."
+        return [
+            Metric("collect_quota_used_ratio", "gauge", about, share, {"tenant": name})
+            for name, share in fullest.items()
+        ]
+
+    async def run(self) -> None:
+        try:
+            await asyncio.gather(self._count(), self._use_disk())
+        finally:
+            self._usage.count_today()
+            await self._usage.daily.save()
+
+    async def _count(self) -> None:
+        while True:
+            self._usage.count_today()
+            if any(self._limits()):
+                await self._usage.refresh()
+            await asyncio.sleep(max(EVERY, len(self._usage.answers) / CALLS))
+
+    async def _use_disk(self) -> None:
+        due = 0.0
+        while True:
+            if (began := boottime()) >= due:
+                await self._usage.measure_storage()
+                due = began + (boottime() - began) / DISK_SHARE
+            await self._usage.daily.save()
+            await asyncio.sleep(DISK_EVERY)

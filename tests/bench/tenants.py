@@ -1,0 +1,93 @@
+"""`make bench-tenants`: what a token and a scrape cost, and how tenants share real nodes."""
+
+import asyncio
+import statistics
+import time
+from collections import Counter
+
+import psutil
+from aiohttp import ClientSession
+
+from node.client.client import Client, encode
+from node.schema import Tenant
+from tests.bench.rates import nodes
+from tests.node.running import over
+from tests.node.services.tenants.conftest import SMALL, change, create
+
+FLOOD, REQUEST = 500_000, 10_000
+TASK = {**SMALL, "source": {"plugin": "bench", "records": 500}, "priority": 9}
+ROUNDS = 20
+
+
+async def costs(url: str, node: psutil.Process) -> None:
+    """Only probes work without a token, so the token is measured there. The cases take turns."""
+    async with Client([url]) as owner, ClientSession(url) as http:
+        tenant, mesh = await create(owner, "t"), (await owner.create_access_token("m", role="viewer")).token
+        task = await over(owner, (await owner.submit({**SMALL, "name": "x", "tenant": "t"})).id)
+        cases = {
+            "probe without a token": ("/healthz", None, 500),
+            "probe with a token": ("/healthz", tenant, 500),
+            "read a task, token of the mesh": (f"/v1/tasks/{task.id}", mesh, 200),
+            "read a task, token of its tenant": (f"/v1/tasks/{task.id}", tenant, 200),
+            "scrape": ("/metrics", mesh, 10),
+        }
+        spent = dict.fromkeys(cases, 0.0)
+        for name, (path, token, count) in [*cases.items()] * ROUNDS:
+            before = sum(node.cpu_times()[:2])
+            for _ in range(count):
+                async with http.get(
+                    path, headers={"Authorization": f"Bearer {token}"} if token else {}
+                ) as answer:
+                    answer.raise_for_status()
+                    await answer.read()
+            spent[name] += (sum(node.cpu_times()[:2]) - before) / count / ROUNDS
+    for name, seconds in spent.items():
+        print(f"{name}: {seconds * 1e6:,.0f} us of CPU")
+
+
+async def _flood(owner: Client, tenant: str, count: int) -> None:
+    """The tasks wait until the quota `running` is removed."""
+    await create(owner, tenant, running=0)
+    for _ in range(count // REQUEST):
+        await owner.submit_batch(b"\n".join([encode({**TASK, "tenant": tenant})] * REQUEST))
+
+
+async def _used(owner: Client, quota: str) -> Counter[str]:
+    return Counter(
+        {each.name: each.used[quota] for each in await owner.request("GET", "/v1/tenants", list[Tenant])}
+    )
+
+
+async def _waits(owner: Client) -> str:
+    took = []
+    for _ in range(ROUNDS):
+        began = time.monotonic()
+        await over(owner, (await owner.submit({**SMALL, "priority": 0})).id)
+        took.append(time.monotonic() - began)
+    return f"median {statistics.median(took):.2f} s, longest {max(took):.2f} s"
+
+
+async def shares(url: str) -> None:
+    async with Client([url], timeout=120) as owner:
+        print(f"a task from submit to end, alone: {await _waits(owner)}")
+        await _flood(owner, "a", FLOOD)
+        await _flood(owner, "b", FLOOD // 2)
+        await change(owner, "a", running=None)
+        print(
+            f"beside a hostile tenant: {await _waits(owner)}; it has {(await _used(owner, 'tasks'))['a']:,} tasks left"
+        )
+        for heavy, light in ("ab", "ba"):
+            await change(owner, heavy, weight=3, running=None)
+            await change(owner, light, weight=1, running=None)
+            await asyncio.sleep(2)
+            before = await _used(owner, "records_per_day")
+            await asyncio.sleep(10)
+            done = await _used(owner, "records_per_day") - before
+            print(f"weights {heavy} : {light} = 3 : 1 give {done[heavy] / done[light]:.2f} : 1")
+
+
+if __name__ == "__main__":
+    with nodes(1, "lan") as (urls, processes):
+        asyncio.run(costs(urls[0], processes[0]))
+    with nodes(3, "lan") as (urls, _):
+        asyncio.run(shares(urls[0]))

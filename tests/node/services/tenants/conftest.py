@@ -1,0 +1,45 @@
+"""One real node. Each test brings tenants of its own."""
+
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from node.client.client import Client, encode
+from node.schema import Tenant
+from tests.node.running import RunningNode, ready
+
+SMALL: dict[str, Any] = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
+YEARLY = {**SMALL, "schedule": "0 0 1 1 *"}
+
+
+@pytest.fixture(scope="package")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("node.services.tenants.service.DISK_EVERY", 0.2)
+        patch.setattr("node.services.tenants.service.DISK_SHARE", 0.5)
+        settings = {"network.allow": "127.0.0.0/8"}
+        with closing(RunningNode(tmp_path_factory.mktemp("node"), settings=settings)) as made:
+            made.run(ready(made.app))
+            yield made
+
+
+@pytest.fixture
+async def owner(node: RunningNode) -> AsyncIterator[Client]:
+    async with Client([node.url]) as made:
+        yield made
+
+
+async def create(owner: Client, name: str, **policy: Any) -> str:
+    """A tenant. Returns the token of its admin."""
+    await owner.request("POST", f"/v1/tenants/{name}", Tenant, body=encode(policy))
+    return (await owner.create_access_token(f"{name}-admin", role="admin", tenant=name)).token
+
+
+async def change(owner: Client, name: str, **policy: Any) -> Tenant:
+    return await owner.request("PATCH", f"/v1/tenants/{name}", Tenant, body=encode(policy))
+
+
+def copying(source: str, sink: str = "out", **more: Any) -> dict[str, Any]:
+    return {"source": {"plugin": "jsonl", "path": source}, "sink": {"plugin": "jsonl", "path": sink}, **more}

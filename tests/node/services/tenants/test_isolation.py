@@ -1,0 +1,77 @@
+"""What the tasks of a tenant reach when they run: files, addresses and secrets."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.client.client import Client, ProblemError
+from node.execution.isolation import TenantRules, roots_for
+from node.execution.roots import FolderRoots
+from node.schema import TenantPolicy
+from plugins.net import NetworkRules
+from tests.node.running import RunningNode, over
+from tests.node.services.tenants.conftest import change, copying, create
+from tests.scenarios.mesh import until
+
+UNCHECKED = {"placement": {"nodes": ["first"]}, "retry": {"attempts": 1}}
+"""A submit does not look at the paths of a task that says where it runs."""
+
+
+async def error_of(client: Client, spec: dict[str, Any]) -> str | None:
+    task = await over(client, (await client.submit(spec)).id)
+    assert task.run is not None
+    return task.run.error
+
+
+async def test_tasks_use_only_the_folder_of_their_tenant(
+    node: RunningNode, owner: Client, tmp_path: Path
+) -> None:
+    (node.root / "private.jsonl").write_text('{"private":1}\n')
+    assert await error_of(owner, copying("private.jsonl", "private")) is None
+    async with Client([node.url], await create(owner, "filer")) as client:
+        (node.root / "tenants/filer/own.jsonl").write_text('{"own":1}\n')
+        assert await error_of(client, copying("own.jsonl", name="own")) is None
+        await client.export("own", tmp_path / "own")
+        assert (tmp_path / "own").read_text() == '{"own":1}\n'
+        assert (node.root / "tenants/filer/out").is_dir()
+        with pytest.raises(ProblemError, match="no such file"):
+            await client.submit(copying("private.jsonl"))
+        for path in ("private.jsonl", "../../private.jsonl", str(node.root / "private.jsonl")):
+            assert await error_of(client, copying(path, "stolen", **UNCHECKED))
+        for path in ("private", "../../private"):
+            task = await client.submit(copying("own.jsonl", path, schedule="0 0 1 1 *", **UNCHECKED))
+            with pytest.raises(ProblemError, match=r"nothing is published|cannot be read"):
+                await client.export(task.id, tmp_path / "stolen")
+        own = (await client.task("own")).id
+    assert [line async for line in owner.verify() if line.finding and line.finding.task == own] == []
+
+
+async def test_addresses_and_secrets_must_be_granted(node: RunningNode, owner: Client) -> None:
+    source = {"plugin": "http", "url": f"{node.url}/healthz", "headers": {"X-Key": {"secret": "COMMON"}}}
+    spec = {"source": source, "sink": {"plugin": "discard"}}
+    await owner.store_secret("COMMON", "its value")
+    assert await error_of(owner, spec) is None, "this leaves an open connection, which no tenant may use"
+    async with Client([node.url], await create(owner, "caller")) as client:
+        with pytest.raises(ProblemError, match="has no secret 'COMMON'") as refused:
+            await client.submit(spec)
+        assert not refused.value.problem.errors[0].allowed
+        await change(owner, "caller", secrets=["COMMON"])
+        assert "collect tenant set caller networks+=127.0.0.1" in str(await error_of(client, spec))
+        await change(owner, "caller", networks=["127.0.0.1"])
+        assert await error_of(client, {**spec, "name": "call"}) is None
+        await change(owner, "caller", secrets=None)
+        await client.control("call", "run")
+        errors = await until(lambda: client.errors("call"), "an error")
+        assert "may not use the secret 'COMMON'" in errors[0].reason
+
+
+def test_a_tenant_gets_no_more_than_the_node_has() -> None:
+    rules = TenantRules(
+        NetworkRules(["10.0.0.0/8"], ["10.1.9.0/24"]), "t", ("10.1.0.0/16", "192.168.0.0/16", "::/0")
+    )
+    addresses = ("10.1.0.1", "10.2.0.1", "10.1.9.1", "192.168.0.1", "::1", "8.8.8.8")
+    assert [address for address in addresses if rules.refusal(address) is None] == ["10.1.0.1", "8.8.8.8"]
+    roots = FolderRoots({name: Path(name) for name in ("default", "crm", "payroll")})
+    found = roots_for("t", TenantPolicy(roots=("crm", "none")), roots)
+    assert found.folders() == {"default": Path("default/tenants/t"), "crm": Path("crm")}

@@ -1,0 +1,124 @@
+"""Each quota refuses or delays, says why, and lets go when it is raised."""
+
+import asyncio
+from collections import Counter
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from node.client.client import Client, ProblemError, encode
+from node.problems import Refused
+from node.runtime.quotas import DAY, Quotas
+from node.schema import TenantPolicy
+from node.services.tenants.daily import DailyCounts
+from node.services.tenants.portions import portions
+from tests.node.running import RunningNode, over, ready
+from tests.node.services.tenants.conftest import SMALL, YEARLY, change, create
+from tests.node.transport.kit import until
+from tests.scenarios import mesh
+
+
+async def test_too_many_tasks_are_refused_but_a_repeated_request_is_not(
+    node: RunningNode, owner: Client
+) -> None:
+    async with Client([node.url], await create(owner, "few", tasks=2)) as client:
+        tasks = [await client.submit(YEARLY, key=key) for key in "aaba"]
+        for attempt in (client.submit(YEARLY), client.submit_batch(encode(YEARLY))):
+            with pytest.raises(
+                ProblemError, match="its quota tasks is 2: it must wait until tasks have ended"
+            ) as error:
+                await attempt
+            assert error.value.problem.status == 429
+        await client.delete(tasks[0].id)
+        await mesh.until(partial(client.submit, YEARLY), "room for a task", every=0.3)
+
+
+@pytest.mark.parametrize("quota", ["records_per_day", "bytes_per_day", "storage"])
+async def test_a_used_up_quota_holds_all_work(
+    node: RunningNode, owner: Client, monkeypatch: pytest.MonkeyPatch, quota: str
+) -> None:
+    monkeypatch.setattr("node.services.tenants.daily.DAY", 1 << 40)  # no midnight during the test
+    name = quota.replace("_", "-")
+    async with Client([node.url], await create(owner, name, **{quota: 5})) as client:
+        waiting = await client.submit(YEARLY)
+        await client.submit({**SMALL, "sink": {"plugin": "jsonl", "path": "out"}})
+        await until(lambda: node.app.core.table.backlog.limits.get(name) == 0, "the quota is used up", 60)
+        with pytest.raises(
+            ProblemError, match=f"has used about .* its quota {quota} is 5: it must wait until"
+        ):
+            await client.submit(SMALL)
+        await client.control(waiting.id, "run")
+        await over(owner, (await owner.submit(SMALL)).id)
+        assert not (await client.tasks(last_run="succeeded", state=["scheduled"])).items
+        assert quota in (await client.why(waiting.id)).reasons[0]
+        await change(owner, name, **{quota: None})
+        async with asyncio.timeout(60):
+            while not (await client.tasks(last_run="succeeded", state=["scheduled"])).items:
+                await asyncio.sleep(0.05)
+
+
+async def test_two_nodes_share_the_quotas(tmp_path: Path) -> None:
+    endless = {**SMALL, "source": {"plugin": "bench", "records": 10**6}, "limits": {"rate": 1}, "tenant": "t"}
+    with (
+        closing(RunningNode(tmp_path)) as one,
+        closing(RunningNode(tmp_path, "second", join=one.token)) as other,
+    ):
+        await ready(one.app, other.app)
+        async with Client([one.url]) as first, Client([other.url]) as second:
+            await create(first, "t", running=3, tasks=20)
+            await until(lambda: "t" in other.app.core.table.backlog.limits, "both know the tenant", 60)
+            for _ in range(20):
+                await first.submit(endless)
+            for most in (3, 5):
+                await change(first, "t", running=most)
+                async with asyncio.timeout(60):
+                    while [other.app.quotas.used["t"][quota] for quota in ("running", "tasks")] != [most, 20]:
+                        await asyncio.sleep(0.05)
+            with pytest.raises(ProblemError, match="has 20 tasks"):
+                await second.submit(endless)
+
+
+def test_the_rate_allows_a_second_at_once_and_says_how_long_to_wait() -> None:
+    now = 0.0
+    quotas = Quotas(lambda: now)
+    quotas.apply({"t": TenantPolicy(submit_rate=4)})
+    for _ in range(4):
+        quotas.reserve("t", 1)
+    quotas.charge_rate("t", 8)
+    with pytest.raises(Refused, match="12 tasks ahead") as refused:
+        quotas.reserve("t", 1)
+    assert refused.value.retry_after == 2.25
+    now = 2.25
+    quotas.reserve("t", 1)
+
+
+@pytest.mark.parametrize("counted", [0, 1, 2])
+def test_new_tasks_count_once_however_late_the_mesh_counts_them(counted: int) -> None:
+    quotas = Quotas(lambda: 0.0)
+    quotas.apply({"t": TenantPolicy(tasks=3)})
+    quotas.reserve("t", 2)
+    quotas.counted("t", Counter(tasks=counted))
+    assert quotas.used["t"]["tasks"] == 2
+
+
+def test_portions_go_where_work_waits_and_take_turns() -> None:
+    assert portions(6, [0, 0, 0], [False] * 3, turn=0) == [2, 2, 2]
+    assert portions(6, [1, 2, 0], [False, True, False], turn=0) == [1, 5, 0]
+    assert [portions(1, [1, 0], [True, True], turn=turn) for turn in (0, 1)] == [[1, 0], [0, 1]]
+
+
+async def test_daily_counts_outlast_a_restart_and_end_at_midnight(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.services.tenants.daily.DAY", 1 << 40)
+    before = DailyCounts(tmp_path / "daily")
+    before.raise_to("t", "records_per_day", "a", 7)
+    await before.save()
+    after = DailyCounts(tmp_path / "daily")
+    after.today()
+    assert after.of("t", "records_per_day") == {"a": 7}
+    monkeypatch.setattr("node.services.tenants.daily.DAY", DAY)
+    after.today()
+    assert after.of("t", "records_per_day") == {}
