@@ -30,6 +30,7 @@ from node.config.config import Config
 from node.core.machine import Core, CoreConfig
 from node.core.protocol.effects import Notice
 from node.core.quorum.quorum import LeaseConfig
+from node.execution.programs import programs_of
 from node.execution.roots import roots_of
 from node.execution.runner import Runner
 from node.execution.secrets import Secrets
@@ -164,6 +165,7 @@ class App:
             workers=config.resources.workers,
             worker_memory=config.resources.worker_memory,
             locks=locks.answer,
+            programs=programs_of(config),
             ask=self.driver.rpc.call_here,
         )
         await runner.start()

@@ -15,6 +15,7 @@
     steps      keeps the batches of a sink until the next commit
     testing    the contract suite for collectors and sinks
     bench      a collector of synthetic records, and a sink that stores nothing
+    bridges/   collectors and sinks that run other programs: Singer, Airbyte, JSON lines
     files/     collectors and sinks for CSV, JSON, Parquet and other files
     http/      a collector for REST APIs, and a sink for webhooks
     starter/   what `collect plugins new` writes

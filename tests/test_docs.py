@@ -86,6 +86,7 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
         ),
         nodes=frozenset({"berlin"}),
         replicas=3,
+        programs=frozenset({"airbyte-cdk", "orders", "tap-mysql", "target-csv"}),
     )
     try:
         SpecChecker(plugins_of(ROOT, PLUGIN), facts).check_file(table)

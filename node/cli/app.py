@@ -80,6 +80,14 @@ GROUPS = {
             "test": "alert:try_receiver",
         },
     ),
+    "connectors": (
+        "Install Singer taps, Singer targets and Airbyte connectors on this host.",
+        {
+            "install": "connectors:install",
+            "list": "connectors:list_connectors",
+            "remove": "connectors:remove",
+        },
+    ),
     "bench": (
         "Measure the speed of a mesh.",
         {"tasks": "bench_tasks:tasks", "records": "bench_records:records"},

@@ -93,6 +93,7 @@ def _checked(label: str, spec: dict[str, Any], config: "Config") -> list["Checke
         secrets=Secrets(config.node.data_dir / "secrets").names(),
         nodes=frozenset(),
         replicas=1,
+        programs=frozenset(config.exec.programs),
     )
     try:
         wanted = {key: value for key, value in spec.items() if key not in placed}
@@ -141,6 +142,7 @@ async def _plugins(checked: "Checked", config: "Config") -> AsyncIterator["JobPl
     from node.execution.loop import Turn
     from node.execution.plugin_context import Tally
     from node.execution.plugins import JobPlugins, PluginHost
+    from node.execution.programs import programs_of
     from node.execution.roots import roots_of
     from node.execution.secrets import Secrets
     from node.security.data_keys import secrets_cipher
@@ -166,6 +168,7 @@ async def _plugins(checked: "Checked", config: "Config") -> AsyncIterator["JobPl
         turn=Turn(time.monotonic),
         http=web.session,
         network=rules,
+        programs=programs_of(config),
     )
     job = Job(
         key=JobKey("try", "try", "plan"), tenant=checked.tenant, spec=checked.data, token=(0, "", 0),

@@ -66,6 +66,7 @@ KEYS: dict[str, v.Parser] = {
     "network.no_proxy": v.texts,
     "network.ca_file": v.authorities,
     **STORE_KEYS,
+    "exec.programs": v.programs,
     "log.level": v.choice("debug", "info", "warning", "error"),
     "log.format": v.choice("text", "json"),
 }
@@ -181,6 +182,12 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     ca_file: Path | None = None
 
 
+class ExecConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """`programs`: name -> command of the programs that tasks may run."""
+
+    programs: dict[str, tuple[str, ...]] = {}
+
+
 class LogConfig(msgspec.Struct, frozen=True, kw_only=True):
     level: str = "info"
     format: str = "text"
@@ -201,6 +208,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     roots: dict[str, RootConfig]
     network: NetworkConfig
     stores: dict[str, StoreConfig] = {}
+    exec: ExecConfig
     log: LogConfig
 
 
@@ -321,6 +329,7 @@ def _build(source: Path | None, values: Mapping[str, Any], cwd: Path) -> Config:
         roots=_roots(section("roots"), cwd),
         network=NetworkConfig(**section("network")),
         stores=stores_of(section("stores")),
+        exec=ExecConfig(**section("exec")),
         log=LogConfig(**section("log")),
     )
 

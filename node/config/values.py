@@ -27,6 +27,9 @@ LEAST_MEMORY = 256 << 20
 SHOWN = 200
 """Characters of a value that a message quotes."""
 
+PROGRAM = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
+"""The name of a program in `[exec]`."""
+
 Parser = Callable[[Any, Path], Any]
 """`(raw, base) -> value`. `base`: the folder that relative paths start from."""
 
@@ -219,6 +222,28 @@ def labels(raw: Any, base: Path) -> dict[str, str]:
     ):
         raise ValueError("a table of short texts, letters, digits and . _ / - only")
     return dict(pairs)
+
+
+def programs(raw: Any, base: Path) -> dict[str, tuple[str, ...]]:
+    """Parse name -> command. A word that begins with ./ or ../ is a path from `base`."""
+    if isinstance(raw, str):
+        raw = {
+            name: command.split() for name, _, command in (part.partition("=") for part in texts(raw, base))
+        }
+    if not isinstance(raw, dict) or not all(PROGRAM.fullmatch(name) and _command(raw[name]) for name in raw):
+        raise ValueError(
+            'a table of names with their commands, such as { orders = ["python3", "./orders.py"] }'
+        )
+    return {
+        name: tuple(str(base / word) if word.startswith(("./", "../")) else word for word in words)
+        for name, words in raw.items()
+    }
+
+
+def _command(words: Any) -> bool:
+    return (
+        isinstance(words, list) and bool(words) and all(isinstance(w, str) and "\0" not in w for w in words)
+    )
 
 
 def path(raw: Any, base: Path) -> Path | None:

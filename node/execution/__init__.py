@@ -24,6 +24,7 @@ delivery never depends on them.
     worker_pool      starts, feeds and stops worker processes
     worker           the main program of a worker process
     worker_protocol  the messages between a node and its workers
+    programs         the programs that tasks may run
     roots            the folders in which plugins may read and write
     secrets          looks up secret values and removes them from texts
 

@@ -22,6 +22,8 @@ from node.clock import boottime, wall_ms
 from node.config.config import Config
 from node.core.machine import Core
 from node.core.protocol import messages
+from node.core.scheduling.eligibility import PROGRAM
+from node.execution.programs import executables
 from node.execution.roots import FolderRoots, fingerprint, shared_fingerprint
 from node.execution.secrets import Secrets
 from node.files import DataDirectory
@@ -162,7 +164,7 @@ class NodeHealth:
         return messages.NodeFacts(
             name=node.name,
             roots=self.roots,
-            plugins=self._registry.versions(),
+            plugins=self._registry.versions() | {PROGRAM + name: "" for name in executables(self._config)},
             secrets=sorted(self._secrets.names()),
             labels=dict(node.labels),
             http=self._url,
@@ -181,6 +183,9 @@ class NodeHealth:
         live = self._core.ownership.live()
         told = [facts for node, facts in self._core.steward.leasing.facts.items() if node in live]
         present = {secret for facts in told for secret in facts.secrets}
+        programs = {
+            name[len(PROGRAM) :] for facts in told for name in facts.plugins if name.startswith(PROGRAM)
+        }
         members = self._core.ownership.members
         regions, voters_in = self._core.ownership.regions.known, self._core.voters_in
         return SpecContext(
@@ -190,6 +195,7 @@ class NodeHealth:
             bindings=sorted({binding for facts in told for binding in facts.bindings.items()}),
             nodes=frozenset([*live, *(members[node].meta.name for node in live)]),
             replicas=min(len(live), self._config.state.replicas),
+            programs=frozenset(programs | executables(self._config).keys()),
             regions=regions,
             voters=voters_in(self._config.node.region),
             voters_in={region: voters_in(region) for region in regions},

@@ -95,6 +95,7 @@ class SpecChecker:
         checked = self._check_text(line)
         collector = self._plugins.registry.collector(checked.spec.source["plugin"])
         shared = checked.name is None and not hasattr(collector, "paths") and b'"secret"' not in checked.data
+        shared = shared and b'"program"' not in checked.data
         self._before = (Shape(line, collector), checked.spec) if shared else None
         return checked
 

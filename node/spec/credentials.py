@@ -36,7 +36,11 @@ def _credentials(value: Any, place: str) -> Iterator[tuple[str, str]]:
     if isinstance(value, Mapping):
         for key, inner in value.items():
             at = f"{place}.{key}"
-            if place.endswith((".headers", ".params")) and _NAME.fullmatch(key) and _is_plain(inner):
+            if (
+                place.endswith((".headers", ".params", ".config"))
+                and _NAME.fullmatch(key)
+                and _is_plain(inner)
+            ):
                 yield at, '{secret = "NAME"}'
             else:
                 yield from _credentials(inner, at)

@@ -8,7 +8,7 @@ from node.spec.plugins import split_path
 from node.spec.problems import shown
 
 PLACES = (
-    "url", "path", "schema", "table", "collection", "exchange", "routing_key", "hash", "list", "stream",
+    "program", "url", "path", "schema", "table", "collection", "exchange", "routing_key", "hash", "list", "stream",
 )  # fmt: skip
 """Options of sinks that name a place."""
 

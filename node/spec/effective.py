@@ -4,7 +4,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from node.schema import Expect, Limits, Retry, TaskSpec
+from node.schema import Expect, Limits, PluginTable, Retry, TaskSpec
 from plugins import ordering
 from state.coverage import Interval, gaps
 from state.facts import Fact, Part, Wish
@@ -53,6 +53,7 @@ def bulk_kind(specs: list[bytes]) -> Kind | None:
         and brief.placement is None
         and brief.expect == Expect()
         and b'"secret"' not in text
+        and b'"program"' not in text
         and b'"on_partition"' not in text  # the default is left out of the spec
     )
     sinks = tuple(sink.plugin for sink in brief.sink)
@@ -123,6 +124,11 @@ def _merged(base: Any, changes: dict[str, Any]) -> Any:
 def all_keyed(spec: TaskSpec) -> bool:
     """Whether every sink recognises records by a key."""
     return bool(spec.sink) and all(sink.get("key") for sink in spec.sink)
+
+
+def program_of(table: PluginTable) -> str | None:
+    """The program of `[exec]` that a source or a sink runs."""
+    return str(table.get("program")) if table.get("plugin") in ("airbyte", "exec", "singer") else None
 
 
 def lower_bound(spec: TaskSpec, cursor: Any) -> tuple[Any, bool]:

@@ -20,6 +20,8 @@ class SpecContext(msgspec.Struct, kw_only=True):
     """Names of the secrets that any live node has."""
     bindings: Sequence[tuple[str, tuple[str, ...]]] = ()
     """Secrets that a live node binds, each with the only hosts that it may go to."""
+    programs: frozenset[str] = frozenset()
+    """Names of the programs that any live node allows and has."""
     nodes: frozenset[str]
     """Ids and names of the members."""
     replicas: int

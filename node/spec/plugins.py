@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from node.schema import PluginTable
+from node.spec.effective import program_of
 from node.spec.isolation import grant_remedy, own_folder, owns_secret
 from node.spec.model import SpecContext
 from node.spec.problems import MASK, Problems, kind, shown
@@ -71,6 +72,7 @@ class PluginChecker:
                 _report(problem, pointer, problems)
             return plugin
         self._check_secrets(plugin, given, options, pointer, problems)
+        self._check_program(program_of(table), f"{pointer}/program", problems)
         self._check_paths(role, plugin, options, pointer, problems, placed=placed)
         return plugin
 
@@ -155,6 +157,21 @@ class PluginChecker:
             reason = refusal(name, allowed, hosts_of(plugin, options)) if name in used else None
             if reason is not None:
                 problems.add(pointer, reason, allowed=sorted(allowed), remedy=REMEDY)
+
+    def _check_program(self, name: str | None, pointer: str, problems: Problems) -> None:
+        if name is not None and self.context.tenant:
+            problems.add(
+                pointer, "an isolated tenant cannot run programs", value=name, remedy="use another plugin"
+            )
+        elif name is not None and name not in self.context.programs:
+            problems.add(
+                pointer,
+                "no live node allows and has this program",
+                value=name,
+                allowed=sorted(self.context.programs),
+                remedy="add it to [exec.programs] in node.toml and restart the node; `collect connectors list` shows "
+                "what is missing",
+            )
 
     def _check_paths(
         self, role: str, plugin: Any, options: Any, pointer: str, problems: Problems, *, placed: bool

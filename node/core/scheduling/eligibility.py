@@ -9,6 +9,9 @@ from gossip.identity import NodeId
 from node.core.protocol.messages import NodeFacts
 from node.schema import PlacementSpec
 
+PROGRAM = "program:"
+"""A node offers each program of `[exec]` like a plugin of this kind."""
+
 
 class Needs(msgspec.Struct, frozen=True, kw_only=True):
     """What a task needs of a node. `plugins`: as "kind:name". `roots`: name -> fingerprint. `origin`: the node that

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from gossip.identity import NodeId
 from node.core.forecast.past_runs import PastRuns
 from node.core.protocol.jobs import JobKey
-from node.core.scheduling.eligibility import Needs, secrets_in
+from node.core.scheduling.eligibility import PROGRAM, Needs, secrets_in
 from node.core.scheduling.rates import concurrent, rate_share
 from node.core.scheduling.run import LiveRun, LiveShard
 from node.schema import TaskSpec
-from node.spec.effective import Effective
+from node.spec.effective import Effective, program_of
 from node.spec.schedule import instant_name, next_instant
 from sharding.ids import TaskId
 from state import merge
@@ -323,6 +323,7 @@ def needs_of(spec: TaskSpec, entry: Batch) -> Needs:
                 f"collector:{spec.source['plugin']}",
                 *(f"sink:{sink['plugin']}" for sink in spec.sink),
                 *(f"transform:{transform['plugin']}" for transform in spec.transform),
+                *(PROGRAM + name for table in (spec.source, *spec.sink) if (name := program_of(table))),
             ]
         ),
         secrets=frozenset(secrets),

@@ -1,0 +1,12 @@
+"""Bridges to other programs: Singer taps and targets, Airbyte sources, and programs that print or read JSON lines.
+
+A task only names a program. Its command stands in `[exec]` of node.toml, so no task can run a command of its own.
+
+    process  runs a program, and ends it with its shard
+    source   turns the records and states that a program prints into batches
+    sink     hands the records of each commit to a program
+    lines, singer, airbyte
+             the three protocols
+
+The design calls this folder `singer`. It has another name because the three protocols share most of the code.
+"""

@@ -1,0 +1,118 @@
+"""Airbyte sources: a manifest that airbyte-cdk runs, or any other program that speaks the Airbyte protocol.
+
+Airbyte has a state for each stream. The state of the shard is the last one of each. A stream without a cursor has none
+here: with it, the next run would take the stream for finished.
+"""
+
+from typing import Annotated, Any
+
+from plugins.api import Permanent, Record, Rejected, Retryable, Stream
+from plugins.bridges.process import Call, Process
+from plugins.bridges.source import CatalogOptions, CatalogSource, Row, State, kinds, read, stray
+from plugins.options import InvalidOption, about
+
+
+class AirbyteOptions(CatalogOptions, kw_only=True):
+    manifest: Annotated[
+        str,
+        about("The manifest, below a root. A connector that is a program has none.", "connectors/shop.yaml"),
+    ] = ""
+
+    def __post_init__(self) -> None:
+        if any(name.startswith("__injected") for name in self.config):
+            raise InvalidOption(
+                "config", "must not inject a manifest or code", remedy="name a file in manifest"
+            )
+
+
+class AirbyteSource(CatalogSource):
+    """The streams of an Airbyte connector."""
+
+    Options = AirbyteOptions
+
+    @staticmethod
+    def paths(options: AirbyteOptions) -> tuple[str, ...]:
+        return (options.manifest,) if options.manifest else ()
+
+    def discovery(self) -> Call:
+        return self._call("discover", {})
+
+    async def read_catalog(self, process: Process) -> list[Record]:
+        entries = []
+        async for lines in process.lines():
+            for message in map(read, lines):
+                match message:
+                    case {"type": "CATALOG", "catalog": {"streams": list(entries)}}:
+                        pass
+                    case dict():
+                        _report(message, process)
+        return entries
+
+    def describe(self, entry: Record) -> Stream:
+        key = tuple(".".join(path) for path in entry.get("source_defined_primary_key") or ())
+        return Stream(name=entry["name"], fields=kinds(entry.get("json_schema", {})), key=key)
+
+    async def call(self, state: Any) -> Call:
+        entries = self.matching(await self.catalog(), "streams", self.options.streams or ["*"])
+        self.fields = {stream.name: stream.fields for stream in map(self.describe, entries)}
+        self._whole = {entry["name"] for entry in entries if _sync_mode(entry) == "full_refresh"}
+        self._states: dict[str, Record] = state or {}
+        files: Record = {"catalog": {"streams": list(map(_configured, entries))}}
+        return self._call("read", files | ({"state": list(state.values())} if state else {}))
+
+    def _call(self, command: str, inputs: Record) -> Call:
+        """`inputs`: flag -> the content of its file."""
+        files = {f"{flag}.json": value for flag, value in {"config": self.options.config, **inputs}.items()}
+        if self.options.manifest:
+            files["manifest-path.yaml"] = self._manifest()
+        return Call(
+            [command, *(word for name in files for word in (f"--{name.partition('.')[0]}", name))], files
+        )
+
+    def _manifest(self) -> bytes:
+        tree, path = self.context.roots.tree(self.options.manifest)
+        try:
+            with tree.open(path) as file:
+                return file.read()
+        except OSError as error:
+            raise Permanent(f"manifest {path!r}: {error.strerror}; check the path", code="path") from None
+
+    def understand(self, message: Record | Rejected, process: Process) -> Row | State | None:
+        if isinstance(message, Rejected):
+            return stray(message, process)
+        match message:
+            case {"type": "RECORD", "record": {"stream": str(stream), "data": dict(record)}}:
+                return Row(stream, record)
+            case {"type": "RECORD"}:
+                return Row("", Rejected(str(message), "a RECORD message without a stream or data"))
+            case {"type": "STATE", "state": dict(state)}:
+                name = (state.get("stream") or {}).get("stream_descriptor", {}).get("name", "")
+                if name not in self._whole:
+                    self._states[name] = {key: value for key, value in state.items() if key != "sourceStats"}
+                    return State(self._states)
+        _report(message, process)
+        return None
+
+
+def _report(message: Record, process: Process) -> None:
+    """Take a log line or an error of the connector. The first error counts, because the last one only sums up."""
+    match message:
+        case {"type": "LOG", "log": {"level": level, "message": text}}:
+            process.note(f"{level} {text}")
+        case {"type": "TRACE", "trace": {"type": "ERROR", "error": dict(error)}} if process.failure is None:
+            kind = Permanent if error.get("failure_type") == "config_error" else Retryable
+            texts = dict.fromkeys(filter(None, (error.get("message"), error.get("internal_message"))))
+            process.failure = kind(f"{process.name}: {' '.join(texts)}", code="program")
+
+
+def _sync_mode(entry: Record) -> str:
+    return "incremental" if "incremental" in entry.get("supported_sync_modes", ()) else "full_refresh"
+
+
+def _configured(entry: Record) -> Record:
+    return {
+        "stream": entry,
+        "sync_mode": _sync_mode(entry),
+        "destination_sync_mode": "append",
+        "cursor_field": entry.get("default_cursor_field") or [],
+    }

@@ -1,0 +1,43 @@
+"""Any program that prints or reads one JSON object a line."""
+
+from typing import Annotated, Any
+
+from plugins.api import Batch, Record, Rejected
+from plugins.bridges.process import Call, Process, ProgramOptions
+from plugins.bridges.sink import ProgramSink, ProgramSinkOptions
+from plugins.bridges.source import ProgramSource, Row, State
+from plugins.digits import to_json
+from plugins.options import about
+
+CONFIG = {"COLLECT_CONFIG_FILE": "config.json"}
+
+
+class ExecOptions(ProgramOptions, kw_only=True):
+    stream: Annotated[str, about("A label for the records.", "orders")] = "records"
+
+
+class ExecSource(ProgramSource):
+    """The JSON lines that a program prints."""
+
+    Options = ExecOptions
+
+    async def call(self, state: Any) -> Call:
+        cursor = {} if state is None else {"COLLECT_CURSOR": to_json(state).decode()}
+        return Call(files={"config.json": self.options.config}, variables=CONFIG | cursor)
+
+    def understand(self, message: Record | Rejected, process: Process) -> Row | State:  # noqa: ARG002
+        if isinstance(message, dict) and len(message) == 1 and "cursor" in message:
+            return State(message["cursor"])
+        return Row(self.options.stream, message)
+
+
+class ExecSink(ProgramSink):
+    """Gives the records to a program as JSON lines."""
+
+    Options = ProgramSinkOptions
+
+    async def write(self, batch: Batch) -> None:
+        self.add(batch.records)
+
+    def call(self, config: bytes) -> Call:
+        return Call(files={"config.json": config}, variables=CONFIG)

@@ -1,0 +1,230 @@
+"""Runs a program that `[exec]` allows, and ends it with its shard.
+
+The program leads a process group of its own. Beside it runs a guard: a shell that waits for the end of a pipe from this
+process, then kills the group and removes its temporary files. So nothing is left, even if this process is killed.
+"""
+
+import asyncio
+import collections
+import contextlib
+import os
+import re
+import subprocess
+import tempfile
+from collections.abc import AsyncIterator, Mapping, Sequence
+from pathlib import Path
+from typing import IO, Annotated, Any, Self
+
+import msgspec
+
+from plugins.api import CollectError, Permanent, PluginContext, Program, Retryable
+from plugins.digits import to_json
+from plugins.options import AnySecret, about
+
+CHUNK = 1 << 20
+"""Bytes. If twice as many are unread, the program waits."""
+LONGEST_LINE = 64 << 20
+LOGGED = 20
+"""Warnings and errors of one process that go to the node's log. All are counted."""
+INHERITED = re.compile(r"HOME|LANG|LC_\w+|TZ|SSL_CERT_\w+|REQUESTS_CA_BUNDLE|(?i:(https?|no)_proxy)")
+"""The variables of the node that a program gets. Others may hold secrets."""
+
+_GUARD = 'trap "" INT TERM; read group; read _; [ "$group" ] && kill -s KILL -- "-$group"; rm -rf -- "$0"'
+_LEVEL = re.compile(r"\b(?:(WARN(?:ING)?)|ERROR|CRITICAL|FATAL)\b")
+_COUNTER = re.compile(r'METRIC: .*"metric": ?"(record_count|http_request_count)", ?"value": ?(\d{1,12})')
+"""Singer's standard counters."""
+
+
+class ProgramOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """The options of all bridges."""
+
+    program: Annotated[str, about("Its name in `[exec.programs]` of node.toml.")]
+    config: Annotated[
+        dict[str, AnySecret],
+        about("The settings of the program.", {"user": "reader", "password": {"secret": "SHOP_DB"}}),
+    ] = {}
+    timeout: Annotated[
+        float, about("End the program if it prints nothing for so many seconds.", 600, gt=0)
+    ] = 3600.0
+
+
+class Call(msgspec.Struct, frozen=True):
+    """How to start a program. An argument or a variable that is a key of `files` becomes the path of that file.
+
+    A file holds bytes as they are, and other values as JSON.
+    """
+
+    arguments: Sequence[str] = ()
+    files: Mapping[str, Any] = {}
+    variables: Mapping[str, str] = {}
+
+
+def search_path(program: Program) -> str:
+    """PATH for this program."""
+    return os.pathsep.join(filter(None, (program.folder, os.environ.get("PATH", os.defpath))))
+
+
+class Process:
+    """One run of a program: `async with Process(...) as process`.
+
+    `failure`: the error that the program has reported in its protocol. It is raised when the program has ended.
+    """
+
+    def __init__(self, context: PluginContext, call: Call, stdin: IO[bytes] | None = None) -> None:
+        self._context, self._call, self._stdin = context, call, stdin
+        self.name: str = context.options.program
+        self.failure: CollectError | None = None
+        self._last: collections.deque[str] = collections.deque(maxlen=3)
+        self._logged = 0
+
+    async def __aenter__(self) -> Self:
+        async with contextlib.AsyncExitStack() as stack:
+            folder = Path(tempfile.mkdtemp(prefix="collect-"))
+            guard = _guard(folder)
+            started = [guard]
+            stack.push_async_callback(_end, started)
+            self._process = self._spawn(folder)
+            started.append(self._process)
+            assert guard.stdin is not None
+            guard.stdin.write(b"%d\n" % self._process.pid)
+            self._output = await _reader(self._process.stdout, stack)
+            self._errors = asyncio.create_task(self._listen(await _reader(self._process.stderr, stack)))
+            stack.callback(self._errors.cancel)
+            self._stack = stack.pop_all()
+        self.count("starts")
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._stack.aclose()
+
+    async def lines(self) -> AsyncIterator[list[bytes]]:
+        """What the program prints, some lines at a time. Raises a CollectError at the end if the program has failed."""
+        rest = b""
+        while chunk := await self._read():
+            *lines, rest = (rest + chunk).split(b"\n")
+            if len(rest) > LONGEST_LINE:
+                raise Permanent(
+                    f"{self.name} prints a line of more than {LONGEST_LINE >> 20} MiB", code="program"
+                )
+            yield lines
+            if len(chunk) < CHUNK // 32:
+                await asyncio.sleep(0.02)  # a slow program should not cause a batch for each line
+        if self._process.returncode == 0:  # otherwise the last line may be cut off
+            yield [rest]
+        await asyncio.wait([self._errors], timeout=5)
+        self._check()
+
+    def note(self, line: str) -> None:
+        """Take a line of the program's log."""
+        if counter := _COUNTER.search(line[:1000]):
+            self.count(counter[1], int(counter[2]))
+        elif line.strip() and "METRIC: " not in line:
+            self._last.append(line.strip())
+            if level := _LEVEL.search(line[:100]):
+                self.count("warnings" if level[1] else "errors")
+                self._logged += 1
+                if self._logged <= LOGGED:
+                    self._context.log("a program reports a problem", program=self.name, line=line[:1000])
+
+    def count(self, event: str, amount: int = 1) -> None:
+        self._context.metrics.count(f"{self.name}:{event}", amount)
+
+    def _spawn(self, folder: Path) -> "subprocess.Popen[bytes]":
+        program, call = _allowed(self._context), self._call
+        for name, content in call.files.items():
+            (folder / name).write_bytes(content if isinstance(content, bytes) else to_json(content))
+        paths = {name: str(folder / name) for name in call.files}
+        variables = {name: value for name, value in os.environ.items() if INHERITED.fullmatch(name)}
+        variables |= {name: paths.get(value, value) for name, value in call.variables.items()}
+        try:
+            return subprocess.Popen(  # noqa: S603 -- the command is the operator's, the arguments are ours
+                [*program.command, *(paths.get(word, word) for word in call.arguments)],
+                stdin=self._stdin or subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                cwd=self._working_folder(),
+                env={**variables, "PATH": search_path(program), "TMPDIR": str(folder), "PYTHONUTF8": "1"},
+                start_new_session=True,
+            )
+        except OSError as error:
+            raise Retryable(
+                f"{self.name} cannot start ({error.filename}: {error.strerror}); correct its command in "
+                f"[exec.programs], or run `collect connectors install {self.name}` on this node",
+                code="program",
+            ) from None
+
+    def _working_folder(self) -> Path | None:
+        try:
+            return self._context.roots.resolve(".")
+        except Permanent:  # this node has no default root
+            return None
+
+    async def _read(self) -> bytes:
+        """The next part of the output. Empty: the program has ended."""
+        seconds = self._context.options.timeout
+        try:
+            async with asyncio.timeout(seconds):
+                chunk = await self._output.read(CHUNK)
+                while not chunk and self._process.poll() is None:
+                    await asyncio.sleep(0.005)
+        except TimeoutError:
+            raise Retryable(
+                f"{self.name} has printed nothing for {seconds:g} s; if it needs longer, raise timeout",
+                code="timeout",
+            ) from None
+        return chunk
+
+    async def _listen(self, errors: asyncio.StreamReader) -> None:
+        while not errors.at_eof():
+            with contextlib.suppress(ValueError):  # the line is too long, and is dropped
+                self.note((await errors.readline()).decode(errors="replace").rstrip())
+
+    def _check(self) -> None:
+        status = self._process.returncode
+        if status or self.failure:
+            self.count("failures")
+            how = f"was killed by signal {-status}" if status < 0 else f"ended with exit status {status}"
+            # The last line usually names the cause. It comes first, because long messages are cut off.
+            words = "; before that: ".join(reversed(self._last)) or "it gave no reason"
+            raise self.failure or Retryable(f"{self.name} {how}: {words}", code="program")
+
+
+def _allowed(context: PluginContext) -> Program:
+    name = context.options.program
+    if context.isolated:
+        raise Permanent("this tenant is isolated, so its tasks cannot run programs", code="program")
+    if name not in context.programs:
+        raise Permanent(
+            f"the program {name!r} is not allowed here; add it to [exec.programs] in node.toml",
+            code="program",
+        )
+    return context.programs[name]
+
+
+def _guard(folder: Path) -> "subprocess.Popen[bytes]":
+    return subprocess.Popen(  # noqa: S603 -- our own script
+        ["/bin/sh", "-c", _GUARD, folder],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        env={"PATH": os.defpath},
+        bufsize=0,
+        start_new_session=True,
+    )
+
+
+async def _end(started: Sequence["subprocess.Popen[bytes]"]) -> None:
+    """Let the guard, which is the first, do its work."""
+    assert started[0].stdin is not None
+    started[0].stdin.close()
+    while any(process.poll() is None for process in started):
+        await asyncio.sleep(0.005)
+
+
+async def _reader(pipe: IO[bytes] | None, stack: contextlib.AsyncExitStack) -> asyncio.StreamReader:
+    """Not `asyncio.subprocess`: with uvloop it gives a program sockets, so the program cannot open /dev/stdout."""
+    reader = asyncio.StreamReader(limit=CHUNK)
+    loop = asyncio.get_running_loop()
+    transport, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), pipe)
+    stack.callback(transport.close)
+    return reader

@@ -1,0 +1,103 @@
+"""Hands the records of each commit to a program.
+
+Most programs confirm nothing until their input ends. So the records wait in a temporary file, and each commit runs the
+program once. They count as stored when it has ended with status 0.
+
+A program cannot store positions, so the shard continues where its last report was.
+"""
+
+import asyncio
+import contextlib
+import shutil
+import tempfile
+import uuid
+from collections.abc import Iterable
+from typing import IO, Annotated, Any
+
+from plugins.api import Effect, PluginContext, Position, RunSummary, SinkContext
+from plugins.bridges.process import Call, Process, ProgramOptions
+from plugins.digits import to_json
+from plugins.options import InvalidOption, about
+
+PART = b"{part}"
+
+
+class ProgramSinkOptions(ProgramOptions, kw_only=True):
+    appends: Annotated[
+        bool,
+        about(
+            "The program keeps what its earlier starts have stored. If not, `config` must use `{part}`.", True
+        ),
+    ] = False
+
+    def __post_init__(self) -> None:
+        if not self.appends and PART not in to_json(self.config):
+            raise InvalidOption(
+                "appends",
+                "the program starts once for each commit, so it must not overwrite its earlier records",
+                remedy="set appends = true if it adds to a table or file; otherwise put {part} into the name of its "
+                "file in config",
+            )
+
+
+class ProgramSink:
+    """What all bridges to a sink share. A protocol adds `write` and `call`."""
+
+    effect = Effect.AT_LEAST_ONCE
+
+    async def initialize(self, context: PluginContext) -> None:
+        self.context = context
+        self._file: IO[bytes] | None = None
+
+    async def open(self, context: SinkContext) -> Position:
+        self.shard = context
+        return context.resume
+
+    def call(self, config: bytes) -> Call:
+        raise NotImplementedError
+
+    def head(self) -> Iterable[Any]:
+        """The messages that the program gets before the records."""
+        return ()
+
+    def add(self, messages: list[Any]) -> None:
+        if messages:
+            self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115 -- open until the commit
+            self._file.write(_lines(messages))
+
+    async def commit(self, expected: Position, to: Position) -> None:  # noqa: ARG002 -- the contract's
+        records, self._file = self._file, None
+        if records is None:
+            return
+        with records, tempfile.TemporaryFile() as whole:
+            whole.write(_lines(self.head()))
+            records.seek(0)
+            await asyncio.to_thread(shutil.copyfileobj, records, whole)
+            async with self._turn():
+                await self._run(whole)
+
+    async def _run(self, file: IO[bytes]) -> None:
+        file.seek(0)
+        part = f"{int(self.context.clock())}-{uuid.uuid4().hex[:12]}".encode()
+        call = self.call(to_json(self.context.options.config).replace(PART, part))
+        async with Process(self.context, call, file) as process:
+            async for _ in process.lines():
+                pass
+
+    def _turn(self) -> contextlib.AbstractAsyncContextManager[object]:
+        """If a run has several shards, they take turns: two programs that append to one file would damage it."""
+        locks, options = self.context.locks, self.context.options
+        if locks is None or self.shard.shard == "0" or not options.appends:
+            return contextlib.nullcontext()
+        return locks.hold(f"{options.program}.{self.shard.task}", wait=options.timeout)
+
+    async def publish(self, run: RunSummary) -> None:
+        """Nothing to publish: the program has the records."""
+
+    async def shutdown(self) -> None:
+        if self._file is not None:
+            self._file.close()
+
+
+def _lines(messages: Iterable[Any]) -> bytes:
+    return b"".join(to_json(message) + b"\n" for message in messages)

@@ -1,0 +1,284 @@
+"""Turns the records and states that a program prints into batches.
+
+A state is part of the position, so a sink stores it only together with all records before it. After an interruption the
+program starts from the stored state. It then prints the records again that came after that state. The position has
+their number and their digest: if they are the same, they are skipped. If they differ, the program starts once more and
+nothing is skipped. So no record is lost, and a program that repeats itself exactly gives each record once.
+"""
+
+import contextlib
+import fnmatch
+import hashlib
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+
+from plugins import messages
+from plugins.api import (
+    Batch,
+    CollectContext,
+    CollectRequest,
+    Effect,
+    Permanent,
+    PluginContext,
+    Record,
+    Rejected,
+    ShardPlan,
+    Stream,
+)
+from plugins.bridges.process import Call, Process, ProgramOptions
+from plugins.digits import exact, to_json
+from plugins.http.body import decode
+from plugins.options import about
+
+LARGEST_STATE = 256 << 10
+"""Bytes. A state is part of a fact, and no fact may be larger than 1 MiB."""
+_EXACTLY = msgspec.json.Decoder(float_hook=exact)
+_KINDS = {"integer": "integer", "number": "number", "boolean": "boolean", "object": "json", "array": "json"}
+_FORMATS = {"date-time": "timestamp", "date": "date"}
+
+
+class Row(NamedTuple):
+    stream: str
+    record: Record | Rejected
+
+
+class State(NamedTuple):
+    value: Any
+
+
+class Checkpoint(msgspec.Struct, array_like=True):
+    """A position. `batch`: counts the batches. `state`: as JSON. `rows`, `digest`: of what came after the state."""
+
+    batch: int = 0
+    state: str = "null"
+    rows: int = 0
+    digest: str = ""
+    done: bool = False
+
+
+class _Batcher:
+    """Cuts the output of one process into batches. `skip`: how many rows must still come that are stored already."""
+
+    def __init__(self, context: CollectContext, at: Checkpoint) -> None:
+        self._position, self._size = context.resume, context.batch_records
+        self._at = msgspec.structs.replace(at)
+        self._hash = hashlib.blake2b(digest_size=12)
+        self._batch: Batch | None = None
+        self.skip = at.rows
+        self.differs = False
+
+    def cut(self, items: Iterable[Row | State | None]) -> Iterator[Batch]:
+        for item in items:
+            if isinstance(item, Row):
+                yield from self._add(item)
+            elif item is not None and not self.skip:
+                self._keep(item)
+            if self.differs:
+                return
+        if self._batch is not None:
+            yield self.close()
+
+    def close(self, *, done: bool = False) -> Batch:
+        batch, self._batch, at = self._open(""), None, self._at
+        at.batch, at.digest, at.done = at.batch + 1, self._hash.hexdigest(), done
+        self._position = batch.end = list(msgspec.structs.astuple(at))
+        return batch
+
+    def _open(self, stream: str) -> Batch:
+        self._batch = self._batch or Batch(stream, [], self._position, None)
+        return self._batch
+
+    def _add(self, row: Row) -> Iterator[Batch]:
+        batch = self._batch
+        if batch and (batch.stream != row.stream or len(batch.records) + len(batch.rejected) >= self._size):
+            yield self.close()
+        self._hash.update(data := to_json(row))
+        if self.skip:
+            self.skip -= 1
+            self.differs = not self.skip and self._hash.hexdigest() != self._at.digest
+            return
+        batch = self._open(row.stream)
+        self._at.rows += 1
+        batch.bytes += len(data)
+        if isinstance(row.record, Rejected):
+            batch.rejected = [*batch.rejected, row.record]
+        else:
+            batch.records.append(row.record)
+
+    def _keep(self, state: State) -> None:
+        data = to_json(state.value)
+        if len(data) > LARGEST_STATE:
+            raise Permanent(
+                f"the state of the program is larger than {LARGEST_STATE >> 10} KiB; collect fewer streams in one task",
+                code="program",
+            )
+        if data.decode() != self._at.state:  # the same state would bring the same rows again
+            self._at.state, self._at.rows = data.decode(), 0
+            self._hash = hashlib.blake2b(digest_size=12)
+            self._open("")
+
+
+class ProgramSource:
+    """What all bridges to a source share. A protocol adds `call` and `understand`.
+
+    `fields`: stream -> field -> type, as far as the program has told them.
+    """
+
+    modes = frozenset({"full", "incremental"})
+    effect = Effect.AT_LEAST_ONCE
+    sharded = False
+    continues = True
+    steady = False
+    harmless = frozenset({"timeout", "catalog_ttl"})
+
+    async def initialize(self, context: PluginContext) -> None:
+        self.context = context
+        self.options: Any = context.options
+        self.fields: dict[str, dict[str, str]] = {}
+
+    async def call(self, state: Any) -> Call:
+        """How to start the program from this state. None: from the beginning."""
+        raise NotImplementedError
+
+    def understand(self, message: Record | Rejected, process: Process) -> Row | State | None:
+        """What a line of its output means."""
+        raise NotImplementedError
+
+    def ended(self) -> None:
+        """The program has ended without an error. Raise a CollectError if its output was not complete."""
+
+    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
+        return [ShardPlan(key="0")]
+
+    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        at = _start(context)
+        while not at.done:
+            batcher = _Batcher(context, at)
+            async with contextlib.aclosing(self._run(at.state, batcher)) as batches:
+                async for batch in batches:
+                    batch.stream = batch.stream or next(iter(self.fields), "records")
+                    batch.fields = self.fields.get(batch.stream, {})
+                    yield batch
+            if not (batcher.skip or batcher.differs):
+                return
+            self.context.log("the program gives other records now, so some may come twice", records=at.rows)
+            at.rows = 0
+
+    async def _run(self, state: str, batcher: _Batcher) -> AsyncGenerator[Batch, None]:
+        call = await self.call(_EXACTLY.decode(state))
+        async with Process(self.context, call) as process:
+            async for lines in process.lines():
+                for batch in batcher.cut(
+                    self.understand(read(line), process) for line in lines if line.strip()
+                ):
+                    yield batch
+                if batcher.differs:
+                    return
+        self.ended()
+        if not batcher.skip:
+            yield batcher.close(done=True)
+
+    async def shutdown(self) -> None:
+        """Nothing to release: the program ends with `collect`."""
+
+
+class CatalogOptions(ProgramOptions, kw_only=True):
+    streams: Annotated[
+        list[str], about("The streams to collect. `*` matches any text. By default all.", ["orders", "user*"])
+    ] = msgspec.field(default_factory=list)
+    catalog_ttl: Annotated[
+        float,
+        about(
+            "Seconds for which the catalog is cached. Runs start sooner, but miss new fields for so long.",
+            3600,
+            ge=0,
+        ),
+    ] = 0.0
+
+
+class CatalogSource(ProgramSource):
+    """A program with a catalog of streams. A protocol also adds `discovery`, `read_catalog` and `describe`."""
+
+    def discovery(self) -> Call:
+        raise NotImplementedError
+
+    async def read_catalog(self, process: Process) -> list[Record]:
+        """The entries of the catalog. May raise LookupError, TypeError or ValueError."""
+        raise NotImplementedError
+
+    def describe(self, entry: Record) -> Stream:
+        raise NotImplementedError
+
+    async def discover(self) -> list[Stream]:
+        return [self.describe(entry) for entry in await self.catalog()]
+
+    async def catalog(self) -> list[Record]:
+        call, cache, ttl = self.discovery(), self.context.cache, self.options.catalog_ttl
+        key = to_json([self.options.program, ttl, call]).decode()
+        if ttl and (cached := await cache.get("catalog", [key])):
+            return list(_EXACTLY.decode(cached[key]))
+        async with Process(self.context, call) as process:
+            try:
+                entries = await self.read_catalog(process)
+            except (LookupError, TypeError, ValueError):
+                entries = []
+        if not entries:
+            raise Permanent(
+                f"{process.name} lists no streams; check plugin, program and config", code="program"
+            )
+        if ttl:
+            await cache.put("catalog", {key: to_json(entries)}, ttl=ttl)
+        return entries
+
+    def matching(self, entries: Sequence[Record], option: str, patterns: Iterable[str]) -> list[Record]:
+        """The entries whose names match. Raises Permanent if a pattern of this option matches none."""
+        named = {self.describe(entry).name: entry for entry in entries}
+        chosen: set[str] = set()
+        for pattern in patterns:
+            if not (names := fnmatch.filter(named, pattern)):
+                raise Permanent(
+                    f"{option}: {self.options.program} has no stream {pattern!r}; choose from: {', '.join(named)}",
+                    code="source-missing",
+                )
+            chosen.update(names)
+        return [entry for name, entry in named.items() if name in chosen]
+
+
+def _start(context: CollectContext) -> Checkpoint:
+    if context.resume is not None:
+        return msgspec.convert(context.resume, Checkpoint)
+    since = context.request.since
+    return Checkpoint() if since is None else Checkpoint(state=msgspec.convert(since.value, Checkpoint).state)
+
+
+def read(line: bytes) -> Record | Rejected:
+    """The JSON object in a line. Python programs print NaN and Infinity, which become null."""
+    message = messages.read(line, "json")
+    if isinstance(message, Rejected):
+        with contextlib.suppress(ValueError, RecursionError):
+            if isinstance(lenient := decode(line), dict):
+                return lenient
+    return message
+
+
+def stray(line: Rejected, process: Process) -> Row | None:
+    """A line that is no message of a protocol. A damaged message becomes a dead letter; other text is a log line."""
+    if line.raw.lstrip().startswith("{") or '"RECORD"' in line.raw:
+        return Row("", line)
+    process.note(line.raw)
+    return None
+
+
+def kinds(schema: Mapping[str, Any]) -> dict[str, str]:
+    """Field -> type, for the fields of a JSON Schema that have one type besides null."""
+    found = {}
+    for name, field in (schema.get("properties") or {}).items():
+        named = field.get("type", []) if isinstance(field, dict) else []
+        match [one for one in ([named] if isinstance(named, str) else named) if one != "null"]:
+            case ["string"]:
+                found[name] = _FORMATS.get(field.get("format"), "text")
+            case [one] if one in _KINDS:
+                found[name] = _KINDS[one]
+    return found

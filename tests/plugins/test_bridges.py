@@ -1,0 +1,209 @@
+"""The bridges, with small programs. `make connectors` runs real taps, targets and manifests."""
+
+import asyncio
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import psutil
+import pytest
+
+from plugins.api import (
+    Batch,
+    CollectContext,
+    CollectRequest,
+    Permanent,
+    Program,
+    Retryable,
+    ShardPlan,
+    Since,
+    SinkContext,
+)
+from plugins.bridges.airbyte import AirbyteSource
+from plugins.bridges.lines import ExecSink, ExecSource
+from plugins.bridges.singer import TapSource, TargetSink
+from plugins.options import OptionErrors, decode
+from plugins.testing import Counters, FolderRoots, plugin_context
+from tests.node.transport.kit import until
+
+PROGRAM = (sys.executable, "-IS", str(Path(__file__).with_name("program.py")))
+COUNTER = """n=${COLLECT_CURSOR:-0}; while [ $n -lt 8 ]; do n=$((n + 1)); echo "{\\"id\\": $n}"
+[ $((n % 3)) != 0 ] || echo "{\\"cursor\\": $n}"; done"""
+SCHEMA = {
+    "properties": {"id": {"type": "integer"}, "at": {"type": ["null", "string"], "format": "date-time"}}
+}
+CATALOG = {"streams": [{"tap_stream_id": name, "schema": SCHEMA} for name in ("orders", "users")]}
+
+
+class Bridge:
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.metrics = folder, Counters()
+        self.context = plugin_context(None, roots=FolderRoots(folder))
+
+    async def make(self, kind: Any, script: str = "", **options: Any) -> Any:
+        programs = {"it": Program(("sh", "-c", script) if script else PROGRAM), "gone": Program(("no-such",))}
+        plugin, decoded = kind(), decode(kind.Options, {"program": "it", **options})
+        await plugin.initialize(
+            msgspec.structs.replace(self.context, options=decoded, programs=programs, metrics=self.metrics)
+        )
+        return plugin
+
+    @property
+    def given(self) -> Any:
+        return json.loads((self.folder / "given.json").read_text())
+
+
+@pytest.fixture
+def bridge(tmp_path: Path) -> Bridge:
+    return Bridge(tmp_path)
+
+
+def shard(resume: Any = None, since: Any = None) -> CollectContext:
+    request = CollectRequest(task="t", run="r", since=since and Since("", since))
+    return CollectContext(request=request, shard=ShardPlan(key="0"), resume=resume, batch_records=1)
+
+
+async def read(source: Any, resume: Any = None, since: Any = None) -> list[Batch]:
+    return [batch async for batch in source.collect(shard(resume, since))]
+
+
+def ids(batches: list[Batch]) -> list[int]:
+    return [record["id"] for batch in batches for record in batch.records]
+
+
+async def test_a_program_that_repeats_itself_gives_each_record_once(bridge: Bridge) -> None:
+    source = await bridge.make(ExecSource, COUNTER)
+    batches = await read(source)
+    for stored, batch in enumerate(batches, 1):
+        assert ids(batches[:stored] + await read(source, batch.end)) == list(range(1, 9))
+    assert ids(await read(source, since=batches[-1].end)) == [7, 8]
+
+
+@pytest.mark.parametrize("later", [[9, 1, 2, 3], [3]])
+async def test_a_program_that_gives_other_records_loses_none(bridge: Bridge, later: list[int]) -> None:
+    before = await read(await bridge.make(ExecSource, COUNTER))
+    source = await bridge.make(ExecSource, config={"print": [{"id": number} for number in later]})
+    assert ids(await read(source, before[1].end)) == later
+
+
+async def test_a_failure_has_the_programs_words_and_no_half_record(bridge: Bridge) -> None:
+    log = 'INFO METRIC: {"metric": "record_count", "value": 7}\nCRITICAL no access'
+    lines = ['{"id": NaN}', "no JSON", '{"id": 2']
+    source = await bridge.make(ExecSource, config={"print": lines, "log": log, "status": 3})
+    batches = source.collect(shard())
+    assert (await anext(batches)).records == [{"id": None}]
+    assert (await anext(batches)).rejected[0].raw == "no JSON"
+    with pytest.raises(Retryable, match="it ended with exit status 3: CRITICAL no access"):
+        await anext(batches)
+    assert bridge.metrics.counts == {"it:starts": 1, "it:record_count": 7, "it:errors": 1, "it:failures": 1}
+
+
+async def test_a_program_waits_for_its_reader_and_ends_with_its_children(bridge: Bridge) -> None:
+    script = (
+        """sleep 600 & echo "{\\"child\\": $!, \\"folder\\": \\"$TMPDIR\\", \\"own\\": $$}"; exec yes {}"""
+    )
+    batches = (await bridge.make(ExecSource, script)).collect(shard())
+    (said,) = (await anext(batches)).records
+    child = psutil.Process(said["child"])
+    await asyncio.sleep(0.3)
+    assert psutil.Process(said["own"]).io_counters().write_chars < 8 << 20
+    await batches.aclose()
+    assert not await asyncio.to_thread(Path(said["folder"]).exists)
+    await until(lambda: has_ended(child), "the child has ended")
+
+
+def has_ended(process: psutil.Process) -> bool:
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+async def test_what_cannot_run_names_the_remedy(bridge: Bridge) -> None:
+    with pytest.raises(Retryable, match="raise timeout"):
+        await read(await bridge.make(ExecSource, "sleep 600", timeout=0.05))
+    with pytest.raises(Retryable, match="collect connectors install gone"):
+        await read(await bridge.make(ExecSource, program="gone"))
+    with pytest.raises(Permanent, match=r"add it to \[exec.programs\]"):
+        await read(await bridge.make(ExecSource, program="sh"))
+    with pytest.raises(OptionErrors, match="must not overwrite"):
+        await bridge.make(ExecSink)
+    bridge.context = msgspec.structs.replace(bridge.context, isolated=True)
+    with pytest.raises(Permanent, match="isolated"):
+        await read(await bridge.make(ExecSource))
+
+
+async def test_a_tap_gets_its_catalog_and_state_but_no_other_secret(
+    bridge: Bridge, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLLECT_SECRET_OTHER", "canary")
+    lines = [
+        "a greeting",
+        {"type": "SCHEMA", "stream": "orders", "schema": SCHEMA},
+        {"type": "ACTIVATE_VERSION", "stream": "orders"},
+        {"type": "RECORD", "stream": "orders", "record": {"id": 1}},
+        {"type": "STATE", "value": {"orders": 1}},
+    ]
+    method = {"replication-method": "LOG_BASED"}
+    config = {"catalog": CATALOG, "print": lines}
+    tap = await bridge.make(
+        TapSource, config=config, streams=["o*"], metadata={"orders": method}, catalog_ttl=60
+    )
+    first, *_, last = await read(tap)
+    assert (first.stream, first.records, first.fields["at"]) == ("orders", [{"id": 1}], "timestamp")
+    await read(tap, since=last.end)
+    assert bridge.given["state"] == {"orders": 1}
+    chosen = [entry["metadata"][0]["metadata"] for entry in bridge.given["catalog"]["streams"]]
+    assert chosen == [{"selected": True, **method}, {"selected": False}]
+    assert "canary" not in str(bridge.given)
+    assert bridge.metrics.counts["it:starts"] == 3
+    with pytest.raises(Permanent, match="no stream 'order'; choose from: orders, users"):
+        await read(await bridge.make(TapSource, config=config, streams=["order"]))
+    with pytest.raises(Permanent, match="--properties"):
+        await read(await bridge.make(TapSource, config={"catalog": CATALOG}))
+
+
+async def test_airbyte_keeps_the_last_state_of_each_stream_with_a_cursor(bridge: Bridge) -> None:
+    def state(name: str, at: int) -> dict[str, Any]:
+        return {"type": "STREAM", "stream": {"stream_descriptor": {"name": name}, "stream_state": {"at": at}}}
+
+    streams = [{"name": name, "supported_sync_modes": ["incremental"] * (name != "c")} for name in "abc"]
+    config = {"catalog": {"type": "CATALOG", "catalog": {"streams": streams}}}
+    lines = [{"type": "STATE", "state": state(name, at)} for at, name in enumerate("abac")]
+    record = {"type": "RECORD", "record": {"stream": "a", "data": {"id": 1}}}
+    batches = await read(await bridge.make(AirbyteSource, config={**config, "print": [record, *lines]}))
+    assert ids(batches) == [1]
+    error = {"type": "ERROR", "error": {"message": "Wrong key.", "failure_type": "config_error"}}
+    source = await bridge.make(AirbyteSource, config={**config, "print": [{"type": "TRACE", "trace": error}]})
+    with pytest.raises(Permanent, match="it: Wrong key"):
+        await read(source, since=batches[-1].end)
+    assert bridge.given["state"] == [state("a", 2), state("b", 1)]
+
+
+async def test_a_target_gets_a_schema_and_a_part_for_each_commit(bridge: Bridge) -> None:
+    sink = await bridge.make(TargetSink, config={"copy": "{part}.out"})
+    await sink.open(SinkContext(task="t", run="r", shard="0", key=["id"]))
+    records: list[dict[str, Any]] = [{"id": 1, "price": 2}, {"id": 2, "price": 2.5, "count": None}]
+    for end in (1, 2):
+        await sink.write(Batch("orders", records, None, end, fields={"count": "integer"}))
+        await sink.commit(None, end)
+    await sink.write(Batch("orders", records, 2, 3))
+    await sink.shutdown()
+    file, _ = bridge.folder.glob("*.out")
+    head, *rest = map(json.loads, file.read_text().splitlines())
+    types = {name: field["type"][0] for name, field in head["schema"]["properties"].items()}
+    assert (head["key_properties"], types) == (
+        ["id"],
+        {"id": "integer", "price": "number", "count": "integer"},
+    )
+    assert rest == [{"type": "RECORD", "stream": "orders", "record": record} for record in records]
+
+
+async def test_nothing_is_committed_if_the_program_fails(bridge: Bridge) -> None:
+    sink = await bridge.make(ExecSink, "cat; kill -9 $$", appends=True)
+    await sink.open(SinkContext(task="t", run="r", shard="0"))
+    await sink.write(Batch("", [{"id": 1}], None, 1))
+    with pytest.raises(Retryable, match="killed by signal 9"):
+        await sink.commit(None, 1)
