@@ -33,14 +33,14 @@ LAYERS = {
     "state": ("state", "sharding", "gossip", "cryptography", "pycrdt", "pyroaring", "msgspec", "xxhash"),
     "plugins": (
         "plugins", "msgspec", "aiohttp", "aiormq", "asyncmy", "asyncpg", "bson", "jmespath", "obstore", "pamqp",
-        "pyarrow", "pymongo", "redis", "yarl",
+        "pyarrow", "pymongo", "redis", "yarl", "feedparser", "multidict", "protego", "selectolax",
     ),
     "tui": ("tui", "node.client", "node.schema", "rich", "msgspec"),
     "node": (
         "obstore", "pyrage",
         "node", "gossip", "sharding", "state", "plugins", "tui", "aiohttp", "cronsim", "cyclopts", "dns", "msgspec",
         "prometheus_client", "psutil", "pyroaring", "rich", "structlog", "uvloop", "yaml", "yarl", "zeroconf", "zmq",
-        "cryptography",
+        "cryptography", "redis",
         "aiormq", "pamqp", "pymongo",
     ),
 }  # fmt: skip

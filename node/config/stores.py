@@ -16,6 +16,7 @@ URLS = {
     "postgresql": v.text(rf"postgres(ql)?://\S+@{_DATABASE}", "a URL like postgresql://user@host/database"),
     "mongodb": v.text(rf"mongodb(\+srv)?://{_DATABASE}(\?\S*)?", "a URL like mongodb://user@host/database"),
     "rabbitmq": v.text(r"amqps?://\S+", "a URL like amqp://user@host/vhost"),
+    "redis": v.text(r"rediss?://[^\s/]+(/\d*)?", "a URL like redis://host:6379/0"),
 }
 MIRRORS = ("mysql", "postgresql", "mongodb")
 """The stores that get a copy of the tasks."""

@@ -19,6 +19,7 @@ Below them:
 
     paging      decides which page to request next
     selection   leaves out records that the run did not ask for
+    cached      keeps answers, and asks only whether they have changed
     fetch       one HTTP exchange, with redirects and size limits
     session     the pooled HTTP session of a process
     connector   resolves names and opens sockets under the `[network]` rules

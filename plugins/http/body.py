@@ -42,7 +42,7 @@ def read(body: bytes, form: Format, charset: str | None) -> Any:
         raise Unreadable("a web page")
     match form:
         case "csv":
-            return _csv(_text(body, charset))
+            return _csv(decoded(body, charset))
         case "xml":
             return _xml(body)
         case "jsonl":
@@ -99,7 +99,7 @@ def _json(body: bytes, charset: str | None) -> Any:
         return decode(body.removeprefix(BOM))
     except (ValueError, RecursionError) as error:
         if "UTF-8" in str(error) or body.startswith(_UTF_16):
-            return _json(_text(body, charset).encode(), None)
+            return _json(decoded(body, charset).encode(), None)
         lines = body.splitlines()
         if len(lines) > 1 and "trailing characters" in str(error):  # JSON Lines that say they are JSON
             items = [_line(line) for line in lines if line.strip()]
@@ -116,12 +116,12 @@ def _line(line: bytes) -> Any:
         return line.decode("utf-8", "replace")
 
 
-def _text(body: bytes, charset: str | None) -> str:
+def decoded(body: bytes, charset: str | None) -> str:
     """The text in the declared charset, else in UTF-8, else in Windows-1252, as browsers read it."""
     for name in (charset, "utf-16" if body.startswith(_UTF_16) else "utf-8-sig"):
         try:
             return body.decode(name or "utf-8-sig")
-        except (LookupError, UnicodeDecodeError):
+        except (LookupError, ValueError):
             continue
     return body.decode("cp1252", "replace")
 

@@ -1,8 +1,9 @@
 """Sends the requests of one plugin instance: signs them in, and keeps to the rate limit."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from plugins.api import Permanent, PluginContext
+from plugins.http import cached
 from plugins.http.fetch import Answer, Request, fetch
 from plugins.http.sign_in import Auth, Grant, session_of
 
@@ -14,12 +15,21 @@ class Client:
 
     async def ask(self, request: Callable[[Grant | None], Request]) -> Answer:
         """The answer to a request, which is made for what the sign-in gave. After a 401 sign in again, once."""
-        session = self._session
-        grant = None if session is None else await session.grant(self._send)
-        answer = await self._send(request(grant))
+        session, cache = self._session, self._context.cache
+        grant = None if session is None else await session.grant(self._send, cache)
+        answer = await self._look_up(request(grant))
         if answer.status != 401 or session is None or not session.renews:
             return answer
-        return await self._send(request(await session.grant(self._send, refused=grant)))
+        return await self._look_up(request(await session.grant(self._send, cache, refused=grant)))
+
+    async def keep(self, answer: Answer) -> None:
+        """Cache the answer if its request wants that. Call it only when you know that it reports no error."""
+        await cached.keep(self._context, answer)
+
+    def _look_up(self, request: Request) -> Awaitable[Answer]:
+        return (
+            self._send(request) if request.cache is None else cached.ask(self._context, request, self._send)
+        )
 
     async def _send(self, request: Request) -> Answer:
         if self._context.http is None:

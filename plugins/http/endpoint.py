@@ -68,6 +68,7 @@ class Pages:
         if following is not None and "url" in following:
             following["url"] = _without(following["url"], answer.request.url, self._endpoint.params)
         records, rejected = split(items, self._endpoint.columns, text=answer.format == "csv")
+        await self._client.keep(answer)
         return Page(records, rejected, following, len(answer.body))
 
     def _judge(self, answer: Answer, *, later: bool) -> str:
@@ -92,6 +93,7 @@ class Pages:
             timeout=options.timeout,
             max_bytes=options.max_bytes,
             format=endpoint.format,
+            cache=endpoint.cache,
         )
         if "url" in state:
             url = url.join(URL(state["url"]))

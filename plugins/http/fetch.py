@@ -6,7 +6,7 @@ Credentials stay at the origin of the request: a redirect to another origin gets
 import contextlib
 import functools
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
@@ -30,7 +30,7 @@ _LINK = re.compile(r'<([^>]*)>((?:[^,<"]|"(?:[^"\\]|\\.)*")*)')
 _PARAMETER = re.compile(r';\s*([^\s=;,"]+)\s*(?:=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s;,"]*)))?')
 """A parameter of a Link header (RFC 8288)."""
 
-_REDIRECTS = frozenset({301, 302, 303, 307, 308})
+REDIRECTS = frozenset({301, 302, 303, 307, 308})
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,6 +39,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     `body`: text is sent as it is, other values as JSON, or as a form if the header Content-Type says so. `timeout`:
     seconds for the whole exchange. `max_bytes`: limit of the unpacked response. `format`: of the response. `follow`: go
     where a redirect leads. Otherwise the redirect is the answer. `hidden`: a token that error messages must not show.
+    `cache`: seconds for which a `Client` may take the answer from the cache; None: it does not use the cache.
     """
 
     method: str
@@ -50,6 +51,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     format: Format = "auto"
     follow: bool = True
     hidden: str = ""
+    cache: float | None = None
 
     def __str__(self) -> str:
         """Method, host and path. The query is left out, because it may contain credentials."""
@@ -71,6 +73,8 @@ class Answer:
     cookies: Mapping[str, str]
     body: bytes
     charset: str | None
+    cached: bool = False
+    """The cache has it already."""
 
     @property
     def document(self) -> Any:
@@ -113,10 +117,17 @@ class Answer:
 
 async def fetch(session: "aiohttp.ClientSession", request: Request) -> Answer:
     """Send the request and return the whole response. Raises only Permanent and Retryable."""
+    with explained(request):
+        return await _follow(session, request)
+
+
+@contextlib.contextmanager
+def explained(request: Request) -> Iterator[None]:
+    """Raise the errors of this request as Permanent or Retryable."""
     import aiohttp
 
     try:
-        return await _follow(session, request)
+        yield
     except CollectError:
         raise
     except Unreadable as error:
@@ -153,7 +164,7 @@ async def _once(session: "aiohttp.ClientSession", request: Request) -> Answer | 
         **_content(request),
     ) as response:
         location = response.headers.get("Location")
-        if request.follow and response.status in _REDIRECTS and location is not None:
+        if request.follow and response.status in REDIRECTS and location is not None:
             return response.status, request.url.join(URL(location))
         return Answer(
             request=request,
@@ -163,7 +174,7 @@ async def _once(session: "aiohttp.ClientSession", request: Request) -> Answer | 
             headers=response.headers,
             links=links(response.headers.getall("Link", ()), response.url),
             cookies={name: morsel.value for name, morsel in response.cookies.items()},
-            body=await _body(response, request),
+            body=await read_body(response, request),
             charset=response.charset,
         )
 
@@ -178,7 +189,7 @@ def _content(request: Request) -> dict[str, Any]:
     return {"json": request.body}
 
 
-async def _body(response: "aiohttp.ClientResponse", request: Request) -> bytes:
+async def read_body(response: "aiohttp.ClientResponse", request: Request) -> bytes:
     """Read and unpack the body in chunks, so that a response that is too large fails before it fills the memory."""
     parts = bytearray()
     try:

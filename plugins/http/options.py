@@ -69,6 +69,14 @@ class Endpoint(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         list[Rule],
         about("What answers mean, if this is not clear by itself.", [{"status": 404, "means": "nothing"}]),
     ] = []
+    cache: Annotated[
+        Annotated[float, msgspec.Meta(ge=0, le=1e8)] | None,
+        about(
+            "Seconds for which the same request is answered from the cache. After that, the server is asked whether "
+            "the answer has changed. By default nothing is cached.",
+            3600,
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
         check_url(self.url)

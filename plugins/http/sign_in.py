@@ -1,6 +1,7 @@
 """Signs in to an API, and keeps the token or cookie until it expires.
 
 A process signs in once for all shards with the same credentials. After a 401 it signs in again, once for each request.
+Other processes and nodes find the token in the cache.
 """
 
 import asyncio
@@ -11,7 +12,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from yarl import URL
 
-from plugins.api import Permanent
+from plugins.api import Cache, Permanent
 from plugins.http.answer import check_path, judge
 from plugins.http.fetch import Answer, Request
 from plugins.http.selector import Selector
@@ -21,6 +22,8 @@ Send = Callable[[Request], Awaitable[Answer]]
 
 EARLY = 30.0
 """Seconds before a token expires at which a new one is fetched."""
+SHARED = 3600.0
+"""Seconds for which the cache has a token, at most."""
 MOST = 1000
 """Sessions that a process keeps."""
 
@@ -99,13 +102,24 @@ class Session:
         """Whether signing in again may help after a 401."""
         return self._auth.type in ("oauth2", "login")
 
-    async def grant(self, send: Send, *, refused: Grant | None = None) -> Grant:
+    async def grant(self, send: Send, cache: Cache, *, refused: Grant | None = None) -> Grant:
         """What to send along. `refused`: a grant that the API no longer takes."""
         async with self._lock:
             grant = self._grant
             if grant is None or grant is refused or self._clock() > grant.until - EARLY:
-                self._grant = grant = await self._sign_in(send)
+                self._grant = grant = await self._renew(send, cache, refused=refused is not None)
             return grant
+
+    async def _renew(self, send: Send, cache: Cache, *, refused: bool) -> Grant:
+        if not self.renews:
+            return await self._sign_in(send)
+        key = msgspec.json.encode(self._auth).decode()
+        if not refused and (found := await cache.get("token", [key])):
+            return msgspec.msgpack.decode(found[key], type=Grant)
+        grant = await self._sign_in(send)
+        ttl = min(SHARED, grant.until - EARLY - self._clock())
+        await cache.put("token", {key: msgspec.msgpack.encode(grant)}, ttl=ttl)
+        return grant
 
     async def _sign_in(self, send: Send) -> Grant:
         auth = self._auth

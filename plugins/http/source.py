@@ -59,7 +59,7 @@ class HttpCollector:
     sharded = False
     inline = True
     budgeted = True
-    harmless = frozenset({"answers", "auth", "headers", "max_bytes", "timeout"})
+    harmless = frozenset({"answers", "auth", "cache", "headers", "max_bytes", "timeout"})
 
     @staticmethod
     def hosts(options: HttpOptions) -> list[str]:

@@ -1,17 +1,24 @@
 """The cache of real nodes, as plugins use it."""
 
+import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
 
+import aiohttp
 import pytest
+from redis import Redis
 
 from node.app import App
+from node.client.client import Client
 from node.execution.cache import LARGEST, TenantCache
 from node.services.cache.disk import Disk
 from node.services.cache.entry import Cipher
 from node.services.cache.memory import OVERHEAD, MemoryLevel
 from tests.node.running import local_config, ready, token_of
+from tests.ports import free_ports
+from tests.scenarios.mesh import until
+from tests.servers import run_redis
 
 ENTRIES = {f"key {number}": f"value {number}".encode() for number in range(40)}
 
@@ -20,6 +27,8 @@ ENTRIES = {f"key {number}": f"value {number}".encode() for number in range(40)}
 async def stack(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncExitStack]:
     monkeypatch.setattr("node.services.cache.disk.RESERVE", 0)
     monkeypatch.setattr("node.services.cache.mesh.PATIENCE", 60)
+    monkeypatch.setattr("node.services.cache.redis.PATIENCE", 60)
+    monkeypatch.setattr("node.services.cache.redis.CHECK_EVERY", 0.1)
     async with AsyncExitStack() as made:
         yield made
 
@@ -49,6 +58,40 @@ async def test_nodes_share_the_entries_of_a_tenant(stack: AsyncExitStack, tmp_pa
     assert await cache_of(second, "other").get("test", ["kept"], durable=True) == {}
     await first.stop(leave=False)
     assert await cache_of(second).get("test", ["kept"], durable=True) == {"kept": b"1"}
+
+
+async def hits(app: App) -> dict[str, float]:
+    """Level -> look-ups, as the metrics of the node tell them."""
+    headers = {"Authorization": f"Bearer {app.api_token.path.read_text().strip()}"}
+    async with aiohttp.request("GET", f"{app.url}/metrics", headers=headers) as answer:
+        found = re.findall(
+            r'^collect_cache_lookups_total.*level="(\w+)".* (\S+)$', await answer.text(), re.MULTILINE
+        )
+    return {level: float(count) for level, count in found}
+
+
+async def test_the_cache_works_without_redis_and_fills_it_again(
+    stack: AsyncExitStack, tmp_path: Path
+) -> None:
+    port = free_ports(1)
+    (tmp_path / "node.toml").write_text(f'[stores.redis]\nurl = "redis://127.0.0.1:{port}"\n')
+    with run_redis(tmp_path, port=port):
+        first, second = await two_nodes(stack, tmp_path)
+        await cache_of(first).put("test", {"a": b"1", "b": b"2", "c": b"3"}, ttl=600)
+        for _ in range(2):
+            assert await cache_of(second).get("test", ["a", "z"]) == {"a": b"1"}
+    assert await cache_of(second).get("test", ["b"]) == {"b": b"2"}
+    assert await hits(second) == {"memory": 1, "redis": 1, "mesh": 1, "miss": 2}
+
+    async def works() -> bool:
+        async with Client([second.url]) as client:
+            return "without Redis" not in str((await client.cluster()).warnings)
+
+    assert not await works()
+    with run_redis(tmp_path, port=port), Redis(port=port) as redis:
+        await until(works, "Redis is used again")
+        assert await cache_of(second).get("test", ["c"]) == {"c": b"3"}
+        assert len(redis.keys("collect:shop:test:*")) == 1
 
 
 def test_an_entry_cannot_be_read_moved_or_prolonged() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from plugins.api import Batch, CollectContext, CollectRequest, PluginContext, ShardPlan
+from plugins.api import NO_CACHE, Batch, Cache, CollectContext, CollectRequest, PluginContext, ShardPlan
 from plugins.http.options import HttpOptions
 from plugins.http.session import Web
 from plugins.http.source import HttpCollector
@@ -26,6 +26,7 @@ class Api:
         self.asked: list[web.Request] = []
         self.handler: Handler | None = None
         self.taken = 0
+        self.cache: Cache = NO_CACHE
         self.pool = Web(NetworkRules(allow=["127.0.0.1/32"]))
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
@@ -60,6 +61,7 @@ class Api:
                 clock=lambda: NOW,
                 log=lambda event, **fields: None,
                 http=self.pool.session,
+                cache=self.cache,
             )
         )
         return collector

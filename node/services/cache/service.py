@@ -13,6 +13,7 @@ from node.service import Host, Metric, Service
 from node.services.cache.entry import Cipher, Level
 from node.services.cache.memory import MemoryLevel
 from node.services.cache.mesh import MeshLevel
+from node.services.cache.redis import RedisLevel
 
 MEMORY = 16 << 20
 """Bytes of the first level."""
@@ -34,6 +35,9 @@ class CacheService(Service):
         super().__init__(host)
         self._mesh, self._durable = MeshLevel(host, durable=False), MeshLevel(host, durable=True)
         self._levels: dict[str, Level] = {"memory": MemoryLevel(MEMORY)}
+        self._redis: RedisLevel | None = None
+        if store := host.config.stores.get("redis"):
+            self._levels["redis"] = self._redis = RedisLevel(store)
         self._levels["mesh"] = self._mesh
         self._lookups: Counter[tuple[str, str, str]] = Counter()
         self.calls = {
@@ -94,9 +98,13 @@ class CacheService(Service):
             for (tenant, kind, level), count in self._lookups.items()
         ]
 
+    def warnings(self) -> Iterable[str]:
+        if self._redis and self._redis.failure:
+            yield f"the cache works without Redis: {self._redis.failure.rstrip('.')}; check [stores.redis]"
+
     async def run(self) -> None:
         try:
-            await asyncio.Event().wait()
+            await (self._redis.watch() if self._redis else asyncio.Event().wait())
         finally:
             self._mesh.disk.close()
             self._durable.disk.close()

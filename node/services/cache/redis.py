@@ -1,0 +1,76 @@
+"""The second level of the cache: the Redis of `[stores.redis]`. While it fails, the other levels do its work."""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from node.config.stores import StoreConfig
+from node.services.cache.entry import expiry
+
+if TYPE_CHECKING:
+    from redis.asyncio import Redis
+
+PREFIX = "collect:"
+PATIENCE = 2.0
+"""Seconds for an answer."""
+CHECK_EVERY = 5.0
+"""Seconds. After a failure only these checks use Redis, so an outage makes no task wait."""
+
+
+class RedisLevel:
+    """`failure`: why Redis cannot be used; None while it works."""
+
+    def __init__(self, store: StoreConfig) -> None:
+        self._store = store
+        self._redis: Redis | None = None
+        self.failure: str | None = None
+
+    async def get(self, names: Sequence[str]) -> dict[str, bytes]:
+        values = (
+            None
+            if self.failure
+            else await self._use(lambda redis: redis.mget([PREFIX + name for name in names]))
+        )
+        return {name: value for name, value in zip(names, values or (), strict=False) if value is not None}
+
+    async def put(self, entries: Mapping[str, bytes]) -> None:
+        async def store(redis: "Redis") -> None:
+            async with redis.pipeline(transaction=False) as pipeline:
+                for name, sealed in entries.items():
+                    pipeline.set(PREFIX + name, sealed, ex=max(1, int(expiry(sealed) - time.time())))
+                await pipeline.execute()
+
+        if not self.failure:
+            await self._use(store)
+
+    async def watch(self) -> None:
+        """Check Redis until cancelled."""
+        try:
+            while True:
+                if self.failure:
+                    await self._close()  # the password may be a new one
+                if await self._use(lambda redis: redis.set(f"{PREFIX}check", "", ex=60)):
+                    self.failure = None
+                await asyncio.sleep(CHECK_EVERY)
+        finally:
+            await self._close()
+
+    async def _use(self, command: Callable[["Redis"], Awaitable[Any]]) -> Any:
+        """The answer; None if Redis fails."""
+        from redis.asyncio import Redis
+        from redis.exceptions import RedisError
+
+        try:
+            if self._redis is None:
+                self._redis = Redis.from_url(self._store.url, password=self._store.password())
+            async with asyncio.timeout(PATIENCE):
+                return await command(self._redis)
+        except (RedisError, OSError, ValueError) as error:
+            self.failure = str(error) or f"no answer within {PATIENCE:g} s"
+            return None
+
+    async def _close(self) -> None:
+        if self._redis is not None:
+            await self._use(lambda redis: redis.aclose())
+            self._redis = None
