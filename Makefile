@@ -19,6 +19,7 @@ FUZZ_UPDATES ?= 1000000
 export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: help demo test servers check docs sim sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page bench-tenants pictures fmt lock audit dist deploy-test
+.PHONY: connectors bench-crawl
 
 help:
 	@echo "make demo   start three nodes here, collect real input through them, kill one, compare the result"
@@ -38,6 +39,8 @@ help:
 	@echo "make deploy-test  build the image, kill and replace its containers under load (needs podman, kubectl)"
 	@echo "make dist   build wheel and sources into dist/; the same commit gives the same bytes"
 	@echo "make bench-tenants  what a token costs, and how tenants share three nodes"
+	@echo "make connectors  real Singer taps and targets, an Airbyte manifest and a crawl of python3-doc, each killed once"
+	@echo "make bench-crawl  pages/s of a crawl, against Scrapy"
 	@echo "make fmt    format the code"
 	@echo "make lock   pin the newest versions of all packages, with their hashes"
 	@echo "make audit  known weaknesses of the pinned packages, and a bill of materials in dist/"
@@ -121,6 +124,12 @@ dist: $(VENV)/ready
 
 bench-tenants: $(VENV)/ready
 	$(BIN)/python -m tests.bench.tenants
+
+connectors: $(VENV)/ready
+	$(BIN)/python -m pytest -q -s tests/connectors/proofs.py $(PYTEST_ARGS)
+
+bench-crawl: $(VENV)/ready
+	$(BIN)/python -m tests.connectors.bench_crawl
 
 fmt: $(VENV)/ready
 	$(BIN)/ruff format .

@@ -21,6 +21,7 @@
     starter/   what `collect plugins new` writes
     sql/       collectors and a sink for MySQL, MariaDB, PostgreSQL and SQLite
     transforms/  change records on their way from source to sink
+    web/       collectors for web sites and feeds
     mongodb/, rabbitmq/, redis/
                collectors and sinks for these
 

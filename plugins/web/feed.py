@@ -1,0 +1,160 @@
+"""Entries of an RSS or Atom feed.
+
+Feeds have wrong dates, or none. So a position has no time: it holds a short hash of each entry that was seen. An entry
+is new if its id or its time of change is.
+"""
+
+import asyncio
+import base64
+import hashlib
+import io
+import re
+import time
+from collections.abc import AsyncIterator, Sequence
+from typing import Annotated, Any
+
+import msgspec
+from yarl import URL
+
+from plugins.api import (
+    Batch,
+    CollectContext,
+    CollectRequest,
+    Permanent,
+    PluginContext,
+    Record,
+    Retryable,
+    ShardPlan,
+)
+from plugins.http.answer import judge
+from plugins.http.client import Client
+from plugins.http.fetch import Answer, Request
+from plugins.http.options import check_headers
+from plugins.options import MaybeSecret, about, needs
+from plugins.web.urls import check_address
+
+GONE = 200
+"""Entries that are remembered after they have left the feed. A stale copy of the feed may bring them back."""
+MOST = 20_000
+"""Entries of a feed. Each takes 9 bytes of the position, and no fact may be larger than 1 MiB."""
+_END = re.compile(rb"</(\w+:)?(rss|feed|rdf)\s*>", re.IGNORECASE)
+_TIMES = {"published": "timestamp", "updated": "timestamp"}
+
+
+class FeedOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    url: Annotated[str, about("The feed.", "https://example.org/feed.xml")]
+    headers: Annotated[
+        dict[str, MaybeSecret], about("Headers.", {"Authorization": {"secret": "API_TOKEN"}})
+    ] = {}
+    timeout: Annotated[float, about("Seconds for the request.", 60, gt=0)] = 30.0
+    max_bytes: Annotated[int, about("The largest feed.", 50_000_000, ge=1)] = 16 << 20
+    stream: Annotated[str, about("A label for the records.", "news")] = ""
+
+    def __post_init__(self) -> None:
+        needs("url", "feedparser", "web")
+        check_address("url", self.url)
+        check_headers(self.headers)
+
+
+class FeedCollector:
+    """Entries of an RSS or Atom feed."""
+
+    Options = FeedOptions
+    modes = frozenset({"full", "incremental"})
+    sharded = False
+    continues = True
+    budgeted = True
+    steady = False
+    harmless = frozenset({"headers", "max_bytes", "timeout"})
+
+    async def initialize(self, context: PluginContext) -> None:
+        self._options: FeedOptions = context.options
+        self._client = Client(context, None)
+
+    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
+        return [ShardPlan(key="0")]
+
+    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        if context.resume is not None:  # the only batch is stored
+            return
+        since = context.request.since
+        seen = dict.fromkeys(since.value[0].split() if since else ())
+        answer = await self._fetch()
+        entries = {
+            _hash([one["id"], one["updated"]]): one for one in await asyncio.to_thread(_entries, answer)
+        }
+        await self._client.keep(answer)
+        new = [record for mark, record in entries.items() if mark not in seen]
+        gone = [mark for mark in seen if mark not in entries]
+        end = [" ".join([*entries, *gone[: max(GONE, len(seen) - len(entries))]])]
+        yield Batch(self._options.stream, new, None, end, len(answer.body), fields=_TIMES)
+
+    async def _fetch(self) -> Answer:
+        options = self._options
+        request = Request(
+            method="GET",
+            url=URL(options.url),
+            headers=options.headers,
+            timeout=options.timeout,
+            max_bytes=options.max_bytes,
+            cache=0,
+        )
+        answer = await self._client.ask(lambda _: request)
+        judge(answer, (), self._client.now())
+        return answer
+
+    async def shutdown(self) -> None:
+        """Nothing to release: the session belongs to the node."""
+
+
+def _entries(answer: Answer) -> list[Record]:
+    import feedparser
+
+    # Do not pass the bytes themselves: feedparser would take them for the name of a file.
+    headers = {"content-type": answer.headers.get("Content-Type", "application/xml")}
+    parsed = feedparser.parse(io.BytesIO(answer.body), response_headers=headers)
+    if not parsed.get("version"):
+        raise Retryable(
+            f"{answer.request}: no RSS or Atom feed; check url: {answer.excerpt}", code="unreadable"
+        )
+    if parsed.bozo and not _END.search(answer.body[-4096:].replace(b"\0", b"")):
+        raise Retryable(f"{answer.request}: the feed is cut off", code="unreadable")
+    if len(parsed.entries) > MOST:
+        raise Permanent(
+            f"{answer.request}: more than {MOST} entries; read it with the plugin http", code="page-size"
+        )
+    return [_record(dict(entry), parsed.feed.get("title"), answer.url) for entry in parsed.entries]
+
+
+def _record(entry: dict[str, Any], feed: str | None, base: URL) -> Record:
+    enclosures = [link.get("href") for link in entry.get("links", ()) if link.get("rel") == "enclosure"]
+    return {
+        "id": entry.get("id") or _hash([entry.get("link"), entry.get("title") or entry.get("summary")]),
+        "url": _absolute(entry.get("link"), base),
+        "title": entry.get("title"),
+        "author": entry.get("author"),
+        "published": _time(entry.get("published_parsed")),
+        "updated": _time(entry.get("updated_parsed")),
+        "summary": entry.get("summary"),
+        "content": next((part.get("value") for part in entry.get("content", ())), None),
+        "tags": [tag.get("term") for tag in entry.get("tags", ())],
+        "enclosures": [_absolute(link, base) for link in enclosures],
+        "feed": feed,
+    }
+
+
+def _absolute(link: str | None, base: URL) -> str | None:
+    try:
+        return str(base.with_query(None).join(URL(link))) if link else None
+    except ValueError:
+        return link
+
+
+def _time(parsed: time.struct_time | None) -> str | None:
+    return None if parsed is None else "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}Z".format(*parsed)
+
+
+def _hash(value: object) -> str:
+    return base64.urlsafe_b64encode(
+        hashlib.blake2b(msgspec.json.encode(value), digest_size=6).digest()
+    ).decode()

@@ -1,0 +1,127 @@
+"""Takes fields and links out of an HTML page or a sitemap."""
+
+import re
+from typing import TYPE_CHECKING, Any, Literal
+
+import msgspec
+
+from plugins.api import Record
+from plugins.http.body import decoded, read
+from plugins.web.urls import absolute, normal
+
+if TYPE_CHECKING:
+    from selectolax.lexbor import LexborHTMLParser, LexborNode
+
+Selectors = dict[str, str | list[str]]
+
+_CHARSET = re.compile(rb"""<meta[^>]+charset\s*=\s*["']?([\w-]+)""", re.IGNORECASE)
+_ATTRIBUTE = re.compile(r"(.*?)(?:@([\w:-]+))?", re.DOTALL)
+_RELATED = frozenset({"next", "prev", "index", "search", "author", "help", "license", "copyright"})
+"""Values of `rel` with which a link element leads to a page."""
+_BLOCKS = "p, div, br, li, td, th, dt, dd, h1, h2, h3, h4, h5, h6"
+
+
+class Page(msgspec.Struct, array_like=True):
+    """What a URL holds. `kind` "index": a sitemap of sitemaps. `validators`: the headers that ask for changes."""
+
+    kind: Literal["html", "redirect", "sitemap", "index"]
+    links: list[str] = []
+    fields: Record = {}
+    canonical: str | None = None
+    noindex: bool = False
+    nofollow: bool = False
+    validators: dict[str, str] = {}
+
+
+def read_html(url: str, body: bytes, charset: str | None, selectors: Selectors) -> Page:
+    from selectolax.lexbor import LexborHTMLParser
+
+    if charset is None and (named := _CHARSET.search(body, 0, 1024)):
+        charset = named[1].decode()
+    tree = LexborHTMLParser(decoded(body, charset))
+    page, base, canonical = Page("html", fields={"title": None}), None, ""
+    links = [node.attrs.get("href") or "" for node in tree.tags("a")]
+    for node in tree.css("title, link, meta, base, area, frame, iframe"):
+        tag, attributes = node.tag, node.attributes
+        target = attributes.get("href") or attributes.get("src") or ""
+        relations = (attributes.get("rel") or "").lower().split()
+        if tag == "title":
+            page.fields["title"] = page.fields["title"] or " ".join(node.text().split())
+        elif tag == "meta":
+            if (attributes.get("name") or "").lower() == "robots":
+                restrict(page, attributes.get("content") or "")
+        elif tag == "base":
+            base = base or normal(target, url)
+        elif "canonical" in relations:
+            canonical = target
+        elif tag != "link" or _RELATED.intersection(relations):
+            links.append(target)
+    base = base or url
+    page.links = absolute(links, base)
+    page.canonical = normal(canonical, base) if canonical else None
+    page.fields |= {name: _field(tree, selector, base) for name, selector in selectors.items()}
+    return page
+
+
+def restrict(page: Page, rules: str) -> None:
+    """Note the rules of a robots meta tag, or of the header X-Robots-Tag."""
+    words = set(rules.lower().replace(",", " ").split())
+    page.noindex |= bool(words & {"noindex", "none"})
+    page.nofollow |= bool(words & {"nofollow", "none"})
+
+
+def read_sitemap(url: str, body: bytes) -> Page | None:
+    """None: the body is no sitemap. Raises Unreadable if it is a damaged one."""
+    if not re.search(rb"<(\w+:)?(urlset|sitemapindex)\b", body[:4096]):
+        return None
+    ((root, content),) = read(body.lstrip(), "xml", None).items()
+    items = (content.get("url") or content.get("sitemap")) if isinstance(content, dict) else None
+    places = (
+        item.get("loc") for item in (items if isinstance(items, list) else [items]) if isinstance(item, dict)
+    )
+    links = absolute((place for place in places if isinstance(place, str)), url)
+    return Page("sitemap" if root == "urlset" else "index", links)
+
+
+def selector_fault(selector: str | list[str]) -> str | None:
+    from selectolax.lexbor import LexborHTMLParser, SelectolaxError
+
+    try:
+        _field(LexborHTMLParser(""), selector, "")
+    except SelectolaxError:
+        return f"{selector!r} is no CSS selector"
+    return None
+
+
+def _field(tree: "LexborHTMLParser", selector: str | list[str], base: str) -> Any:
+    if isinstance(selector, list):
+        return [_value(node, name, base) for css, name in map(_split, selector) for node in tree.css(css)]
+    css, name = _split(selector)
+    node = tree.css_first(css)
+    return None if node is None else _value(node, name, base)
+
+
+def _split(selector: str) -> tuple[str, str | None]:
+    """The CSS selector, and the attribute after it."""
+    match = _ATTRIBUTE.fullmatch(selector)
+    assert match is not None
+    return match[1], match[2]
+
+
+def _value(node: "LexborNode", attribute: str | None, base: str) -> str | None:
+    if attribute is None:
+        return _text(node)
+    value = node.html if attribute == "html" else node.attributes.get(attribute)
+    return next(iter(absolute([value], base)), value) if value and attribute in ("href", "src") else value
+
+
+def _text(node: "LexborNode") -> str:
+    """The text as a reader sees it, on one line."""
+    if node.tag not in ("script", "style") and node.css_first(f"script, style, {_BLOCKS}") is not None:
+        node = node.clone()
+        node.strip_tags(["script", "style"])
+        for block in node.css(_BLOCKS):
+            if block.parent is not None:
+                block.insert_before(" ")
+                block.insert_after(" ")
+    return " ".join(node.text().split())

@@ -1,0 +1,112 @@
+"""`make bench-crawl`: a node and Scrapy crawl the same sites on loopback, and store title and links of each page.
+
+A page has 5 KB, 20 links and an ETag. CPU time covers all processes of a crawler, but not the server. On a busy host
+only the CPU time says something.
+"""
+
+import asyncio
+import json
+import resource
+import tempfile
+import time
+from pathlib import Path
+from typing import cast
+
+import psutil
+import uvloop
+
+from tests.connectors.programs import installed
+from tests.scenarios.mesh import Mesh, finished, submit
+
+PAGES = 10_000
+"""Of each site."""
+TEXT = f"<p>{'Some words of a <b>page</b> and some more of them. ' * 2}{'word ' * 60}</p>" * 10
+SPIDER = """
+import scrapy
+
+class Pages(scrapy.Spider):
+    name, start_urls, seen = "pages", URLS, set(URLS)
+    custom_settings = dict(
+        CONCURRENT_REQUESTS=32, CONCURRENT_REQUESTS_PER_DOMAIN=32, DOWNLOAD_DELAY=0,
+        COOKIES_ENABLED=False, HTTPPROXY_ENABLED=False, REFERER_ENABLED=False, TELNETCONSOLE_ENABLED=False,
+    )
+
+    def parse(self, response):
+        links = [response.urljoin(link) for link in response.xpath("//a/@href").getall()]
+        yield {"url": response.url, "title": response.xpath("//title/text()").get(), "links": links}
+        for link in links:
+            if link not in self.seen:  # much faster than Scrapy's own filter
+                self.seen.add(link)
+                yield scrapy.Request(link, dont_filter=True)
+"""
+
+
+def response(number: int) -> bytes:
+    links = "".join(f'<li><a href="/page/{(number * 20 + n) % PAGES}">link</a></li>' for n in range(1, 21))
+    body = f"<!doctype html><title>Page {number}</title><ul>{links}</ul>{TEXT}"
+    head = f'Content-Type: text/html; charset=utf-8\r\nETag: "1"\r\nContent-Length: {len(body)}'
+    return f"HTTP/1.1 200 OK\r\n{head}\r\n\r\n{body}".encode()
+
+
+class Site(asyncio.Protocol):
+    """As little of a server as will do, because it shares the cores with the crawler."""
+
+    def __init__(self, pages: dict[bytes, bytes]) -> None:
+        self._pages = pages
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        missing = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"
+        self._transport.write(self._pages.get(data.split(b" ", 2)[1], missing))
+
+
+def cpu_of(pid: int) -> float:
+    node = psutil.Process(pid)
+    return sum(sum(process.cpu_times()[:2]) for process in (node, *node.children()))
+
+
+def show(name: str, pages: int, began: float, cpu: float) -> None:
+    rate = pages / (time.monotonic() - began)
+    print(f"{name:24} {pages:,} pages {rate:7,.0f} pages/s {cpu / pages * 1e6:7,.0f} us of CPU a page")
+
+
+async def with_node(folder: Path, urls: list[str]) -> None:
+    mesh = Mesh(folder, ["a"])
+    with mesh.config.open("a") as config:
+        config.write('[network]\nallow = ["127.0.0.1"]\n')
+    async with mesh:
+        (node,) = mesh.nodes
+        source = {"plugin": "crawl", "urls": urls, "links": True, "concurrency": 16}
+        began, before = time.monotonic(), cpu_of(node.pid)
+        await submit(node, {"name": "t", "source": source, "sink": {"plugin": "jsonl", "path": "out"}})
+        task = await finished(node, "t", 600)
+        assert task.run is not None
+        assert task.run.records.written == PAGES * len(urls), task
+        show(f"collect-node, sites: {len(urls)}", PAGES * len(urls), began, cpu_of(node.pid) - before)
+
+
+async def with_scrapy(folder: Path, urls: list[str]) -> None:
+    (folder / "spider.py").write_text(SPIDER.replace("URLS", json.dumps(urls)))
+    command = [str(installed("scrapy")), "runspider", "spider.py", "-o", "out.jsonl", "-L", "ERROR"]
+    began, before = time.monotonic(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+    await (await asyncio.create_subprocess_exec(*command, cwd=folder, start_new_session=True)).wait()
+    cpu = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before
+    show(f"Scrapy, sites: {len(urls)}", (folder / "out.jsonl").read_bytes().count(b"\n"), began, cpu)
+
+
+async def main() -> None:
+    pages = {b"/page/%d" % number: response(number) for number in range(PAGES)}
+    servers = [
+        await asyncio.get_running_loop().create_server(lambda: Site(pages), "127.0.0.1", 0) for _ in range(2)
+    ]
+    urls = [f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/page/0" for server in servers]
+    print(f"{psutil.cpu_count()} cores, of which other work takes {psutil.cpu_percent(1):.0f} %")
+    for crawler, sites in ((with_node, urls[:1]), (with_node, urls), (with_scrapy, urls[:1])):
+        with tempfile.TemporaryDirectory() as folder:
+            await crawler(Path(folder), sites)
+
+
+if __name__ == "__main__":
+    uvloop.run(main())

@@ -1,0 +1,25 @@
+"""Installs the programs of others with `collect connectors install`, once."""
+
+from pathlib import Path
+
+from node.cli.app import run
+
+DATA = Path(__file__).parents[2] / ".venv-connectors"
+PACKAGES = {
+    "scrapy": "scrapy==2.19.0",
+    "source-declarative-manifest": "airbyte-cdk==7.39.1",
+    "tap-mysql": "pipelinewise-tap-mysql==1.6.0",
+    "tap-rest-api-msdk": "tap-rest-api-msdk==1.4.2",
+    "target-csv": "meltanolabs-target-csv==0.5.0",
+    "target-duckdb": "target-duckdb==0.8.0",
+    "target-jsonl": "target-jsonl==0.1.4",
+}
+"""By the name of their command."""
+
+
+def installed(name: str) -> Path:
+    """The file of the command."""
+    file = DATA / "connectors" / name / "bin" / name
+    if not file.exists():
+        assert run(["connectors", "install", name, "--package", PACKAGES[name], "--data-dir", str(DATA)]) == 0
+    return file

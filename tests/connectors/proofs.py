@@ -1,0 +1,225 @@
+"""`make connectors`: real taps, targets, a manifest and a site. Each is killed in the middle, and nothing is lost."""
+
+import asyncio
+import contextlib
+import csv
+import json
+import shutil
+import subprocess
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from tests.connectors.programs import installed
+from tests.plugins.http_server import serving
+from tests.scenarios.mesh import Mesh, finished, holders, look, submit, until, written
+from tests.servers import program
+
+COUNT = 15_000
+ITEMS: list[dict[str, Any]] = [
+    {"id": n, "day": f"2024-01-{1 + n * 30 // COUNT:02}", "text": "ä" * 500} for n in range(1, COUNT + 1)
+]
+IDS = set(range(1, COUNT + 1))
+TASK = {
+    "name": "t",
+    "limits": {"rate": 500},  # a run then has three commits
+    "retry": {"strategy": "fixed", "delay": "1s", "attempts": 3},
+    "sink": {"plugin": "jsonl", "path": "out"},
+}
+DOCS = Path("/usr/share/doc/python3/html")
+
+
+def mesh_with(folder: Path, name: str) -> Mesh:
+    mesh = Mesh(folder, ["a"])
+    with mesh.config.open("a") as config:
+        config.write(f'[exec.programs]\n{name} = ["{installed(name)}"]\n')
+    return mesh
+
+
+async def kill_both(mesh: Mesh, name: str) -> None:
+    """Kill the node after the first commit, and later the program. Then wait for the end of the run."""
+    (node,) = mesh.nodes
+
+    async def running() -> psutil.Process | None:
+        for child in psutil.Process(node.pid).children(recursive=True):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                if name in (words := " ".join(child.cmdline())) and "discover" not in words:
+                    return child if child.io_counters().write_chars > 500_000 else None
+        return None
+
+    await written(node, "t", 1, 300)
+    await node.kill()
+    await node.start()
+    (await until(running, f"{name} at work", 300, 0.01)).kill()
+    task = await finished(node, "t", 600)
+    assert task.state == "succeeded", task
+
+
+async def run_again(mesh: Mesh) -> None:
+    before = (await look(mesh.nodes[0], "t")).run
+    async with mesh.nodes[0].client() as client:
+        await client.control("t", "run")
+
+    async def begun() -> bool:
+        run = (await look(mesh.nodes[0], "t")).run
+        return run is not None and before is not None and run.id != before.id
+
+    await until(begun, "the next run")
+
+
+def stored(mesh: Mesh, field: str = "id") -> list[Any]:
+    files = (mesh.root / "out").rglob("[!._]*.jsonl")
+    return [json.loads(line)[field] for file in files for line in file.read_text().splitlines()]
+
+
+def check(name: str, ids: list[int]) -> None:
+    print(f"\n{name}: {len(set(ids))} records, {len(ids) - len(set(ids))} twice")
+    assert set(ids) == IDS
+
+
+@pytest.mark.parametrize("method", ["FULL_TABLE", "INCREMENTAL", "LOG_BASED"])
+async def test_tap_mysql(tmp_path: Path, mariadb: str, method: str) -> None:
+    port, name = mariadb.rpartition(":")[2], method.lower()
+
+    def sql(text: str) -> None:
+        subprocess.run(
+            [program("mariadb"), "--no-defaults", "-h127.0.0.1", f"-P{port}", "-e", text], check=True
+        )
+
+    sql(f"CREATE DATABASE {name}; CREATE TABLE {name}.items (id INT AUTO_INCREMENT PRIMARY KEY, text TEXT)")
+    sql(f"INSERT INTO {name}.items VALUES (1, 'first')")
+    source = {
+        "plugin": "singer",
+        "program": "tap-mysql",
+        "config": {
+            "host": "127.0.0.1",
+            "port": int(port),
+            "user": "root",
+            "password": "",
+            "engine": "mariadb",
+        },
+        "streams": [f"{name}-items"],
+        "metadata": {f"{name}-*": {"replication-method": method, "replication-key": "id"}},
+    }
+    async with mesh_with(tmp_path, "tap-mysql") as mesh:
+        mode = "full" if method == "FULL_TABLE" else "incremental"
+        await submit(mesh.nodes[0], {**TASK, "mode": mode, "source": source})
+        assert (task := await finished(mesh.nodes[0], "t")).state == "succeeded", task
+        for first in range(2, COUNT, 700):
+            numbers = f"seq_{first}_to_{min(first + 699, COUNT)}"
+            sql(f"USE {name}; INSERT INTO items SELECT seq, REPEAT('x', 1000) FROM {numbers}")
+        await run_again(mesh)
+        await kill_both(mesh, "tap-mysql")
+        check(f"tap-mysql {method}", stored(mesh))
+
+
+@pytest.fixture
+async def api() -> AsyncIterator[str]:
+    async def items(request: web.Request) -> web.Response:
+        query, at = request.query, int(request.query.get("page", 0))
+        found = [item for item in ITEMS if query.get("from", "") <= item["day"] <= query.get("to", "9")]
+        following = at + 200 if at + 200 < len(found) else None
+        return web.json_response({"items": found[at : at + 200], "next_page": following})
+
+    async with serving() as server:
+        server.handler = items
+        yield server.url("")
+
+
+async def test_tap_rest_api(tmp_path: Path, api: str) -> None:
+    stream = {"name": "items", "path": "/items", "primary_keys": ["id"], "records_path": "$.items[*]"}
+    source = {
+        "plugin": "singer",
+        "program": "tap-rest-api-msdk",
+        "config": {"api_url": api, "streams": [stream]},
+    }
+    async with mesh_with(tmp_path, "tap-rest-api-msdk") as mesh:
+        await submit(mesh.nodes[0], {**TASK, "source": source})
+        await kill_both(mesh, "tap-rest-api-msdk")
+        check("tap-rest-api-msdk", stored(mesh))
+
+
+async def test_airbyte_manifest(tmp_path: Path, api: str) -> None:
+    name = "source-declarative-manifest"
+    source = {"plugin": "airbyte", "program": name, "manifest": "manifest.yaml", "config": {"url": api}}
+    async with mesh_with(tmp_path, name) as mesh:
+        shutil.copy(Path(__file__).with_name("manifest.yaml"), mesh.root)
+        await submit(mesh.nodes[0], {**TASK, "mode": "incremental", "source": source})
+        await kill_both(mesh, name)
+        check("Airbyte manifest", first := stored(mesh))
+        await run_again(mesh)
+        assert (await finished(mesh.nodes[0], "t", 300)).state == "succeeded"
+        assert len(stored(mesh)) - len(first) <= COUNT / 10, "the next run starts at the cursor"
+
+
+TARGETS: dict[str, dict[str, Any]] = {
+    "target-jsonl": {"appends": True, "config": {"destination_path": "out"}},
+    "target-csv": {"config": {"output_path": "out", "file_naming_scheme": "{part}.csv"}},
+    "target-duckdb": {
+        "appends": True,
+        "key": ["id"],
+        "config": {"path": "out.db", "default_target_schema": "main"},
+    },
+}
+
+
+def in_target(name: str, mesh: Mesh) -> list[int]:
+    if name == "target-csv":
+        tables = (
+            csv.DictReader(file.read_text(errors="replace").splitlines()) for file in mesh.root.glob("out/*")
+        )
+        return [int(row["id"]) for table in tables for row in table if row["text"] == ITEMS[0]["text"]]
+    if name == "target-duckdb":
+        code = "import duckdb; print(duckdb.connect('out.db').sql('SELECT list(id)::INT[] FROM records').fetchone()[0])"
+        return list(
+            json.loads(
+                subprocess.check_output([installed(name).with_name("python"), "-c", code], cwd=mesh.root)
+            )
+        )
+    return stored(mesh)
+
+
+@pytest.mark.parametrize("name", TARGETS)
+async def test_target(tmp_path: Path, name: str) -> None:
+    async with mesh_with(tmp_path, name) as mesh:
+        (mesh.root / "in.jsonl").write_text(
+            "".join(json.dumps(item, ensure_ascii=False) + "\n" for item in ITEMS)
+        )
+        sink = {"plugin": "singer", "program": name, **TARGETS[name]}
+        await submit(mesh.nodes[0], {**TASK, "source": {"plugin": "jsonl", "path": "in.jsonl"}, "sink": sink})
+        await kill_both(mesh, name)
+        check(name, in_target(name, mesh))
+
+
+def found_by_wget(url: str, folder: Path) -> list[str]:
+    subprocess.run(
+        [program("wget"), "-q", "--no-proxy", "-r", "-l", "inf", "-nH", "-P", folder, url], check=False
+    )
+    return sorted(str(file.relative_to(folder)) for file in folder.rglob("*.html"))
+
+
+@pytest.mark.skipif(not DOCS.exists(), reason="needs the Debian package python3-doc")
+async def test_a_crawl_finds_what_wget_finds(tmp_path: Path) -> None:
+    app = web.Application()
+    app.router.add_static("/", DOCS)
+    mesh = Mesh(tmp_path)
+    with mesh.config.open("a") as config:
+        config.write('[network]\nallow = ["127.0.0.1"]\n')
+    async with TestServer(app) as server, mesh:
+        url = str(server.make_url("/index.html"))
+        await submit(
+            mesh.nodes[0], {**TASK, "limits": {"rate": 25}, "source": {"plugin": "crawl", "urls": [url]}}
+        )
+        await written(mesh.nodes[0], "t", 1)
+        (holder,) = await holders(mesh.nodes[0], "t")
+        await mesh.node(holder).kill()
+        task = await finished(next(node for node in mesh.nodes if node.running), "t", 300)
+        assert task.state == "succeeded", task
+        pages = sorted(url.split("/", 3)[3] for url in stored(mesh, "url"))
+        print(f"\npython3-doc: {len(pages)} pages")
+        assert pages == await asyncio.to_thread(found_by_wget, url, tmp_path / "wget")

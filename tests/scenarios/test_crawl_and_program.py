@@ -1,0 +1,67 @@
+"""A node is killed while it crawls a site and runs a program. Both continue, and store each record once."""
+
+import asyncio
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import psutil
+import pytest
+from aiohttp import web
+
+from node.client.client import ProblemError
+from tests.plugins.http_server import serving
+from tests.plugins.test_bridges import has_ended
+from tests.scenarios.mesh import Mesh, finished, submit, until, written
+
+pytestmark = pytest.mark.processes
+
+PAGES = 30
+SCRIPT = """echo $$ $TMPDIR > started; echo '{"id": 1}'; [ -e go ] || sleep 600; echo '{"id": 2}'"""
+
+
+async def test_both_continue_after_a_kill(tmp_path: Path) -> None:
+    mesh, go = Mesh(tmp_path, ["a"]), asyncio.Event()
+    (node,) = mesh.nodes
+    (tmp_path / "two.sh").write_text(SCRIPT)
+    with mesh.config.open("a") as config:
+        config.write('[network]\nallow = ["127.0.0.1"]\n[exec.programs]\ntwo = ["sh", "./two.sh"]\n')
+
+    async def page(request: web.Request) -> web.Response:
+        number = int(request.path[1:])
+        if number == PAGES // 2:
+            await go.wait()
+        return web.Response(text=f'<a href="/{(number + 1) % PAGES}">', content_type="text/html")
+
+    async with serving() as site, mesh:
+        site.handler = page
+        sources = {
+            "crawl": {"plugin": "crawl", "urls": [site.url("/0")], "robots": False, "timeout": 600},
+            "program": {"plugin": "exec", "program": "two"},
+        }
+        for name, source in sources.items():
+            sink = {"plugin": "sqlite", "path": f"{name}.db", "table": "t"}
+            await submit(node, {"name": name, "source": source, "sink": sink, "limits": {"batch_records": 5}})
+        with pytest.raises(ProblemError) as refused:
+            await submit(node, {"source": {"plugin": "exec", "program": "sh"}, "sink": {"plugin": "discard"}})
+        assert "[exec.programs]" in str(refused.value.problem)
+        for name in sources:
+            await written(node, name, 1, 120)
+        pid, folder = (mesh.root / "started").read_text().split()
+        program = psutil.Process(int(pid))
+        await node.kill()
+        await until(
+            lambda: asyncio.to_thread(lambda: has_ended(program) and not Path(folder).exists()),
+            "the program and its files are gone",
+        )
+        go.set()
+        (mesh.root / "go").touch()
+        await node.start()
+        for name, field, count in (("crawl", "url", PAGES), ("program", "id", 2)):
+            assert (await finished(node, name)).state == "succeeded"
+            with closing(sqlite3.connect(mesh.root / f"{name}.db")) as db:
+                assert db.execute(f"SELECT count(*), count(DISTINCT {field}) FROM t").fetchone() == (
+                    count,
+                    count,
+                )
+        assert [request.path for request in site.asked].count("/0") == 1
