@@ -273,6 +273,8 @@ class Runner:
                 timeout = plugins.spec.limits.timeout
                 self._pool.submit(job, timeout=None if timeout is None else timeout + 2 * GRACE)
                 entry.pooled = True
+                if plugins.spec.schedule is not None:
+                    self._pool.keep_warm()
         except Exception as error:  # noqa: BLE001 -- the job fails, the runner continues
             self._on_job_report(refusal(job, error))
             return

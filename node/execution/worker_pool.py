@@ -40,6 +40,9 @@ IDLE = 60.0
 (0.3 s each).
 """
 
+WARM = 3900.0
+"""Seconds for which one worker stays after a job of a scheduled task. An hourly run then finds its plugins loaded."""
+
 EXIT_TIMEOUT = 5.0
 """Seconds that a worker gets to exit by itself after its socket was closed."""
 
@@ -65,6 +68,7 @@ class Pool:
     ) -> None:
         self._setup = setup
         self._size = size
+        self._warm_until = 0.0
         self.memory = memory
         self.emit = emit
         self.log = log
@@ -81,6 +85,10 @@ class Pool:
         killed: a plugin may be stuck without ever awaiting.
         """
         self._choose().start(job, timeout)
+
+    def keep_warm(self) -> None:
+        """More jobs will come, so keep one idle worker."""
+        self._warm_until = asyncio.get_running_loop().time() + WARM
 
     def stop(self, key: JobKey, *, drain: bool) -> None:
         for worker in self._workers:
@@ -100,7 +108,8 @@ class Pool:
             worker.kill_if_stuck(now)
             if self.memory is not None:
                 worker.kill_if_above(self.memory)
-        for worker in [w for w in self._workers if not w.jobs and now - w.idle_since > IDLE]:
+        spare = self._workers[1:] if now < self._warm_until else self._workers
+        for worker in [w for w in spare if not w.jobs and now - w.idle_since > IDLE]:
             self.dismiss(worker)
             worker.hang_up()
 

@@ -23,7 +23,7 @@ from node.execution.plugins import Cadence
 from node.execution.roots import FolderRoots
 from node.execution.runner import Runner
 from node.execution.secrets import Secrets
-from node.execution.worker_pool import IDLE
+from node.execution.worker_pool import IDLE, WARM
 from plugins.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import Store, registry
@@ -264,6 +264,16 @@ async def test_an_idle_worker_ends_and_another_is_started(desk: Desk) -> None:
         desk.runner._pool.tick(asyncio.get_running_loop().time() + IDLE + 1)
         assert desk.runner.processes() == []
     assert len(set(pids)) == 2
+
+
+@pytest.mark.processes
+async def test_a_worker_stays_for_the_next_run_of_a_schedule(desk: Desk) -> None:
+    job_ = job({"plugin": "heavy", "total": 1}, FILE, spec={"schedule": "every 1h"})
+    desk.runner.submit(job_)
+    await desk.ended(job_.key)
+    for seconds, workers in ((3600, 1), (WARM + 1, 0)):
+        desk.runner._pool.tick(asyncio.get_running_loop().time() + seconds)
+        assert len(desk.runner.processes()) == workers
 
 
 @pytest.mark.processes
