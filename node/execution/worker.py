@@ -183,8 +183,9 @@ def main() -> None:
     die_first()
     tune_interpreter()  # batches are many small objects without cycles: a quarter more records a second
     # Ctrl-C and `systemctl stop` signal the whole process group, but the node decides when its workers exit.
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: None)  # not SIG_IGN: the programs that plugins run would inherit it
+        signal.siginterrupt(number, False)
     end = socket.socket(fileno=descriptor)
     end.setblocking(False)
     uvloop.run(serve(end))

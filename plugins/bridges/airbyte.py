@@ -38,7 +38,7 @@ class AirbyteSource(CatalogSource):
         return self._call("discover", {})
 
     async def read_catalog(self, process: Process) -> list[Record]:
-        entries = []
+        entries: list[Record] = []
         async for lines in process.lines():
             for message in map(read, lines):
                 match message:

@@ -34,6 +34,8 @@ from plugins.options import about
 
 LARGEST_STATE = 256 << 10
 """Bytes. A state is part of a fact, and no fact may be larger than 1 MiB."""
+_SORTED = msgspec.json.Encoder(order="deterministic")
+"""Some taps print the fields in another order at each start."""
 _EXACTLY = msgspec.json.Decoder(float_hook=exact)
 _KINDS = {"integer": "integer", "number": "number", "boolean": "boolean", "object": "json", "array": "json"}
 _FORMATS = {"date-time": "timestamp", "date": "date"}
@@ -94,7 +96,7 @@ class _Batcher:
         batch = self._batch
         if batch and (batch.stream != row.stream or len(batch.records) + len(batch.rejected) >= self._size):
             yield self.close()
-        self._hash.update(data := to_json(row))
+        self._hash.update(data := _SORTED.encode(row))
         if self.skip:
             self.skip -= 1
             self.differs = not self.skip and self._hash.hexdigest() != self._at.digest

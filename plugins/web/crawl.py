@@ -34,7 +34,7 @@ from plugins.web.frontier import Frontier
 from plugins.web.options import CrawlOptions
 from plugins.web.page import Page
 from plugins.web.urls import Scope, normal, site_of
-from plugins.web.visitor import Outcome, Visitor
+from plugins.web.visitor import REFUSED, Outcome, Visitor
 
 AHEAD = 16
 """Visits that are started for each request that may run at once. With fewer, one slow page holds up the others."""
@@ -96,7 +96,8 @@ class _Crawl:
     def __init__(self, context: PluginContext, seeds: Sequence[str]) -> None:
         options: CrawlOptions = context.options
         self._options, self._cache, self._seeds = options, context.cache, seeds
-        self._scope = Scope({*map(site_of, seeds), *options.hosts}, options.include, options.exclude)
+        sites = {*map(site_of, seeds), *options.hosts, *(f"{host}:*" for host in options.hosts)}
+        self._scope = Scope(sites, options.include, options.exclude)
         self._frontier = Frontier(context.cache)
         self._visitor = Visitor(context, seeds)
         self._visits: deque[_Visit] = deque()
@@ -157,7 +158,7 @@ class _Crawl:
             self._visits.append(_Visit(url, depth, known, time.monotonic(), outcome))
 
     async def _outcome(self, visit: _Visit) -> Outcome:
-        """Raises Retryable if the site is down, or asks for a long wait."""
+        """Raises Retryable if the site is down, has locked the crawler out, or asks for a long wait."""
         outcome = await visit.outcome
         if isinstance(outcome, Retryable) and outcome.patience is None:
             await asyncio.sleep(visit.started + PAUSE - time.monotonic())
@@ -166,11 +167,22 @@ class _Crawl:
             outcome = await self._visitor.visit(visit.url, start=not visit.depth)
         if isinstance(outcome, Retryable) and outcome.patience is not None:
             raise outcome
+        if (
+            _refused(outcome)
+            and visit.url not in self._seeds
+            and _refused(await self._visitor.visit(self._seeds[0], start=False))
+        ):
+            raise Retryable(
+                f"{site_of(self._seeds[0])} now refuses its first URL too; raise delay, or check headers",
+                code="refused",
+            )
         return outcome
 
     def _take(self, visit: _Visit, outcome: Outcome) -> None:
         if not isinstance(outcome, Page):
             self._leave_out(visit.url, outcome)
+        elif outcome.kind == "redirect" and outcome.links == [visit.url]:
+            self._leave_out(visit.url, Dropped("redirect to itself", example=visit.url))
         elif outcome.kind == "redirect" and not any(map(self._scope.has_site, outcome.links)):
             self._leave_out(visit.url, Dropped("redirect to another site", example="".join(outcome.links)))
         else:
@@ -224,6 +236,10 @@ class _Crawl:
         await self._cache.put("page", found.changed, ttl=VALIDATORS_KEPT)
         end = await self._frontier.save()
         return Batch(self._options.stream, found.records, start, end, size, found.rejected, found.dropped)
+
+
+def _refused(outcome: Outcome) -> bool:
+    return isinstance(outcome, Dropped) and outcome.reason == REFUSED
 
 
 def _digest(value: object) -> str:

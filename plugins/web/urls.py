@@ -34,7 +34,7 @@ def absolute(links: Iterable[str], base: str) -> list[str]:
     """The links of a page as normal URLs, each once. `base`: a normal URL."""
     origin, folder = origin_of(base), base.partition("?")[0].rpartition("/")[0] + "/"
     room = LONGEST - len(folder)
-    found = {}
+    found: dict[str, None] = {}
     for written in links:
         link = written.partition("#")[0].strip()
         if not 0 < len(link) <= LONGEST:

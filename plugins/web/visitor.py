@@ -30,6 +30,7 @@ SHORT_WAIT = 30.0
 """Seconds. If a server asks for a longer wait, the shard ends its attempt and frees its place."""
 WAITS = 5
 """Short waits for one page."""
+REFUSED = "the server refuses it"
 
 Outcome = Page | Dropped | CollectError
 
@@ -109,7 +110,7 @@ class Visitor:
                 self._check(request, response.status, response.headers)
                 if response.status >= 300:
                     return Dropped(
-                        "no such page" if response.status in (404, 410) else "the server refuses it",
+                        "no such page" if response.status in (404, 410) else REFUSED,
                         example=f"{response.status} {url}",
                     )
                 page = await self._read(url, request, response, start=start)
@@ -168,7 +169,12 @@ class Visitor:
         key = f"{url} {request.headers}"
         if found := await cache.get("robots", [key]):
             return found[key]
-        answer = await Client(self._context, None).ask(lambda _: request)
+        try:
+            answer = await Client(self._context, None).ask(lambda _: request)
+        except Permanent as error:
+            if error.code == "redirects":
+                return b""
+            raise
         self._check(request, answer.status, answer.headers)
         text = answer.body[: 500 << 10] if answer.status < 300 else b""
         await cache.put("robots", {key: text}, ttl=ROBOTS_KEPT)

@@ -9,7 +9,7 @@ PACKAGES = {
     "scrapy": "scrapy==2.19.0",
     "source-declarative-manifest": "airbyte-cdk==7.39.1",
     "tap-mysql": "pipelinewise-tap-mysql==1.6.0",
-    "tap-rest-api-msdk": "tap-rest-api-msdk==1.4.2",
+    "tap-rest-api-msdk": "tap-rest-api-msdk==1.4.2 setuptools<81",
     "target-csv": "meltanolabs-target-csv==0.5.0",
     "target-duckdb": "target-duckdb==0.8.0",
     "target-jsonl": "target-jsonl==0.1.4",
@@ -21,5 +21,6 @@ def installed(name: str) -> Path:
     """The file of the command."""
     file = DATA / "connectors" / name / "bin" / name
     if not file.exists():
-        assert run(["connectors", "install", name, "--package", PACKAGES[name], "--data-dir", str(DATA)]) == 0
+        packages = [f"--package={package}" for package in PACKAGES[name].split()]
+        assert run(["connectors", "install", name, *packages, "--data-dir", str(DATA)]) == 0
     return file

@@ -175,7 +175,8 @@ def in_target(name: str, mesh: Mesh) -> list[int]:
         )
         return [int(row["id"]) for table in tables for row in table if row["text"] == ITEMS[0]["text"]]
     if name == "target-duckdb":
-        code = "import duckdb; print(duckdb.connect('out.db').sql('SELECT list(id)::INT[] FROM records').fetchone()[0])"
+        query = "SELECT list(id::INT) FROM records"
+        code = f"import duckdb; print(duckdb.connect('out.db').sql('{query}').fetchall()[0][0])"
         return list(
             json.loads(
                 subprocess.check_output([installed(name).with_name("python"), "-c", code], cwd=mesh.root)
@@ -198,7 +199,20 @@ async def test_target(tmp_path: Path, name: str) -> None:
 
 def found_by_wget(url: str, folder: Path) -> list[str]:
     subprocess.run(
-        [program("wget"), "-q", "--no-proxy", "-r", "-l", "inf", "-nH", "-P", folder, url], check=False
+        [
+            program("wget"),
+            "-q",
+            "--no-proxy",
+            "--compression=gzip",
+            "-r",
+            "-l",
+            "inf",
+            "-nH",
+            "-P",
+            folder,
+            url,
+        ],
+        check=False,
     )
     return sorted(str(file.relative_to(folder)) for file in folder.rglob("*.html"))
 

@@ -146,7 +146,7 @@ async def test_the_scope_limits_a_crawl(site: Site) -> None:
     assert await site.crawl(exclude=["/b*"]) == await site.crawl(include=["/a", "*c"]) == ["/", "/a", "/c"]
     site.pages["/"] = links(other := site.api.url("/c", "localhost"))
     assert await site.crawl() == ["/"]
-    assert await site.crawl(hosts=["localhost:*"], headers={"X-Key": "k"}) == ["/", other]
+    assert await site.crawl(hosts=["localhost"], headers={"X-Key": "k"}) == ["/", other]
     assert {request.url.host for request in site.api.asked if "X-Key" in request.headers} == {"127.0.0.1"}
 
 
@@ -209,6 +209,14 @@ async def test_a_crawl_continues_after_an_outage_although_the_site_has_changed(s
     site.cache.entries.clear()
     with pytest.raises(Retryable, match="no live node has the frontier"):
         await site.crawl(resume=position)
+
+
+async def test_a_crawl_that_is_locked_out_does_not_succeed(site: Site) -> None:
+    site.pages["/b"] = {"status": 403}
+    assert await site.crawl() == ["/", "/a", "/c"]
+    site.pages["/"] = [site.pages["/"], {"status": 403}]
+    with pytest.raises(Retryable, match="raise delay"):
+        await site.crawl()
 
 
 def atom(**days: int) -> str:
