@@ -3,6 +3,7 @@
 from node.service import Host, Service
 from node.services.metrics import routes
 from node.services.metrics.exposition import Exposition
+from node.services.metrics.tasks import TaskMetrics
 
 
 class Metrics(Service):
@@ -10,4 +11,4 @@ class Metrics(Service):
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
-        self.parts = (Exposition(host.services),)
+        self.parts = (Exposition(host.services), TaskMetrics(host))

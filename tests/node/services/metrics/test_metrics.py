@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 from aiohttp import ClientSession
 from prometheus_client import Metric as Family
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as open_metrics
@@ -23,7 +22,6 @@ from tests.node.running import RunningNode, node, over, ready
 
 __all__ = ["node"]
 
-PAGE = Path(__file__).parents[4] / "docs" / "operating.md"
 Series = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
 
@@ -108,19 +106,6 @@ def test_what_plugins_count_is_served(tmp_path: Path) -> None:
     with closing(RunningNode(tmp_path)) as own:
         own.run(ready(own.app))
         assert own.run(requests(own)) == [1]
-
-
-async def test_the_metrics_of_the_documentation_are_served(http: ClientSession) -> None:
-    found = series(await scrape(http))
-    blocks = re.findall(r"^```yaml\n(.*?)^```$", PAGE.read_text(), re.DOTALL | re.MULTILINE)
-    (rules,) = [group["rules"] for block in blocks for group in yaml.safe_load(block).get("groups", ())]
-    assert len(rules) == 5
-    for rule in rules:
-        used = re.findall(r'\b(collect_\w+)(?:{(\w+)="(\w+)"})?', rule["expr"])
-        assert used
-        for name, label, value in used:
-            wanted = {(label, value)} - {("", "")}
-            assert any(name == known and wanted <= labels for known, labels in found), (name, wanted)
 
 
 async def test_names_follow_the_conventions_of_prometheus(http: ClientSession) -> None:

@@ -1,0 +1,69 @@
+groups:
+  - name: collect
+    rules:
+      - alert: NodeTakesNoWork
+        expr: up{job="collect"} == 0 or collect_ready == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} takes no work. Run `collect doctor`."
+
+      - alert: NodeDead
+        expr: max(collect_members{state="dead"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A node is dead. `collect cluster` names it."
+
+      - alert: CopiesMissing
+        expr: max(collect_slots_without_enough_copies) > 0
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: "Tasks have too few copies. Start the missing nodes."
+
+      - alert: DiskNearlyFull
+        expr: collect_disk_free_bytes < 1e9
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has less than 1 GB free. Free some space."
+
+      - alert: NodeOverloaded
+        expr: avg_over_time(collect_event_loop_lag_seconds[5m]) > 0.5
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} answers late. Lower resources.concurrency, or add a node."
+
+      - alert: ReplicationSlow
+        expr: collect_replication_lag_seconds > 2
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Writes of {{ $labels.instance }} reach other nodes late. Check disks and network."
+
+      - alert: RunsFail
+        expr: sum by (tenant) (increase(collect_runs_total{state="failed"}[15m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Runs of {{ $labels.tenant }} fail. Run `collect list --last-run failed`."
+
+      - alert: RecordsSetAside
+        expr: sum by (tenant) (rate(collect_records_dead_total[15m])) > 0.01 * sum by (tenant) (rate(collect_records_read_total[15m]))
+        labels: { severity: warning }
+        annotations:
+          summary: "Over 1 % of the records of {{ $labels.tenant }} are set aside. Run `collect errors TASK`."
+
+      - alert: BacklogStands
+        expr: sum(collect_tasks{state="pending"}) > 0 and sum(increase(collect_runs_total[15m])) == 0
+        for: 1h
+        labels: { severity: critical }
+        annotations:
+          summary: "Tasks wait, and no run ends. Run `collect why TASK`."
+
+      - alert: QuotaNearlyUsed
+        expr: max by (tenant) (collect_quota_used_ratio) > 0.9
+        labels: { severity: warning }
+        annotations:
+          summary: "The tenant {{ $labels.tenant }} has used over 90 % of a quota. Run `collect tenant list`."

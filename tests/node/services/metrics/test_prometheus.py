@@ -1,0 +1,114 @@
+"""The files of examples/monitoring with a real Prometheus and a real node."""
+
+import json
+import re
+import shutil
+import subprocess
+import urllib.parse
+import urllib.request
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from node.client.client import Client
+from node.services.metrics.exposition import MOST
+from tests.node.running import RunningNode, over, ready
+from tests.node.services.tenants.conftest import SMALL, YEARLY, create
+from tests.ports import free_ports
+from tests.servers import ROOT, program, running
+
+FOLDER = ROOT / "examples" / "monitoring"
+RULES = {
+    rule["alert"]: rule["expr"]
+    for rule in yaml.safe_load((FOLDER / "rules.yml").read_text())["groups"][0]["rules"]
+}
+PANELS = [
+    target["expr"].replace("$tenant", ".*").replace("$__rate_interval", "5m")
+    for panel in json.loads((FOLDER / "dashboard.json").read_text())["panels"]
+    for target in panel["targets"]
+]
+FAULTS = {
+    "NodeTakesNoWork": ("collect_ready", "1+0", "0+0"),
+    "NodeDead": ('collect_members{state="dead"}', "0+0", "1+0"),
+    "CopiesMissing": ("collect_slots_without_enough_copies", "0+0", "9+0"),
+    "DiskNearlyFull": ("collect_disk_free_bytes", "5e9+0", "5e8+0"),
+    "NodeOverloaded": ("collect_event_loop_lag_seconds", "0.1+0", "1+0"),
+    "ReplicationSlow": ("collect_replication_lag_seconds", "0.1+0", "3+0"),
+    "RunsFail": ('collect_runs_total{state="failed"}', "3+0", "3+1"),
+    "RecordsSetAside": ("collect_records_dead_total", "0+1", "0+20"),
+    "BacklogStands": ('collect_tasks{state="pending"}', "0+0", "5+0"),
+    "QuotaNearlyUsed": ("collect_quota_used_ratio", "0.5+0", "0.95+0"),
+}
+"""Rule -> a series, its sound values and its faulty values, each as start + step."""
+
+
+def test_each_rule_fires_for_its_fault_alone(tmp_path: Path) -> None:
+    def case(fault: str) -> dict[str, Any]:
+        series = {name: bad if rule == fault else good for rule, (name, good, bad) in FAULTS.items()}
+        series["collect_records_read_total"] = "0+1000"
+        firing = {"labels": f'{{alertname="{fault}"}}', "value": 1}
+        query = 'count by (alertname) (ALERTS{alertstate="firing"})'
+        return {
+            "interval": "1m",
+            "input_series": [{"series": name, "values": f"{values}x70"} for name, values in series.items()],
+            "promql_expr_test": [{"expr": query, "eval_time": "70m", "exp_samples": [firing]}],
+        }
+
+    file = tmp_path / "test.yml"
+    file.write_text(json.dumps({"rule_files": [str(FOLDER / "rules.yml")], "tests": list(map(case, RULES))}))
+    done = subprocess.run(
+        [program("promtool"), "test", "rules", file], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+async def fill(node: RunningNode) -> str:
+    """More tenants than have series, one of them at its quota. Returns a token for Prometheus."""
+    await ready(node.app)
+    async with Client([node.url]) as client:
+        await create(client, "full", tasks=1)
+        await client.control((await client.submit({**YEARLY, "name": "yearly", "tenant": "full"})).id, "run")
+        for number in range(MOST + 2):
+            task = await client.submit({**SMALL, "tenant": f"tenant-{number}"})
+        await over(client, task.id)
+        return (await client.create_access_token("prometheus", role="viewer")).token
+
+
+def test_prometheus_has_data_for_every_rule_and_every_panel(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_ports(1)}"
+    command = [
+        program("prometheus"),
+        "--config.file=prometheus.yml",
+        "--storage.tsdb.path=data",
+        f"--web.listen-address={address}",
+    ]
+    wanted = [
+        'ALERTS{alertname="QuotaNearlyUsed",alertstate="firing"}',
+        'collect_task_run_records{tenant="full",task="yearly"} == 10',
+        '0 < scrape_samples_scraped{job="collect"} < 500',
+        *re.findall(r"collect_\w+(?:{.*?})?", " ".join(RULES.values())),
+        *PANELS,
+    ]
+
+    def all_have_data() -> None:
+        while wanted:
+            with urllib.request.urlopen(
+                f"http://{address}/api/v1/query?query={urllib.parse.quote(wanted[0])}"
+            ) as answer:
+                assert json.load(answer)["data"]["result"]
+            del wanted[0]
+
+    with closing(RunningNode(tmp_path)) as node:
+        (tmp_path / "collect.token").write_text(node.run(fill(node)))
+        config = re.sub(r"\d+s\b", "2s", (FOLDER / "prometheus.yml").read_text()).replace("https", "http")
+        (tmp_path / "prometheus.yml").write_text(
+            re.sub(r'"node-a.*"', f'"{node.url.removeprefix("http://")}"', config)
+        )
+        shutil.copy(FOLDER / "rules.yml", tmp_path)
+        try:
+            with running(command, tmp_path, all_have_data):
+                pass
+        finally:
+            assert not wanted, f"no data for {wanted[0]}"
