@@ -13,6 +13,7 @@ from aiohttp import ClientSession
 from node.client.client import Client
 from node.services.page.routes import FILES, POLICY
 from tests.node.running import RunningNode, over, ready
+from tests.node.services.tenants.conftest import YEARLY, create
 from tests.page.browser import COMMAND, Tab, browser
 
 CODE = "<img src=x onerror=document.title='hacked'>"
@@ -155,3 +156,27 @@ async def test_signing_out(tab: Tab) -> None:
     await tab.sees("collect token api")
     assert "Tasks" not in await tab.text()
     tab.complaints.clear()  # the browser notes that the node then refuses the page
+
+
+@BROWSER
+async def test_a_tenant_can_open_every_view_that_it_is_offered(node: RunningNode, tmp_path: Path) -> None:
+    async with (
+        Client([node.url]) as owner,
+        Client([node.url], await create(owner, "sales")) as client,
+        browser(tmp_path) as tab,
+    ):
+        task = await client.submit({**YEARLY, "name": "leads"})
+        await tab.do("Page.navigate", url=f"{node.url}/#code={(await client.session_code()).code}")
+        await tab.sees("Nothing has failed")
+        views = await tab.evaluate("[...document.querySelectorAll('#top nav a')].map((link) => link.hash)")
+        for view in (*views[1:], f"#/tasks/{task.id}"):
+            await tab.evaluate(
+                f"new Promise((done) => {{ onhashchange = () => done(); location.hash = {view!r}; }})"
+            )
+            async with asyncio.timeout(90):
+                while await tab.evaluate("document.getElementById('main').hasAttribute('aria-busy')"):
+                    await asyncio.sleep(0.05)
+            assert not re.search("hostile|Drain|NaN|undefined", await tab.text()), view
+        await tab.sees("leads")
+        assert tab.complaints == []
+        await client.delete(task.id)

@@ -19,6 +19,10 @@ from node.spec.problems import MASK, Problems
 
 LONGEST = 64 * 1024
 """Characters of a value. Certificates and keys have some thousand."""
+OF_A_TENANT = 200
+"""Every node tells all others the names of its secrets, and their hosts."""
+MOST_HOSTS = 4096
+"""Characters of all hosts of a secret."""
 _HOST = re.compile(r"(\*\.)?[\w-]+(\.[\w-]+)*|[0-9a-f:]+")
 
 _Host = Annotated[str, Meta(extra_json_schema={"pattern": f"^({_HOST.pattern})$"})]
@@ -36,7 +40,10 @@ async def store(request: web.Request) -> web.Response:
     check_parameters(request)
     name = _name(request)
     body = await _body(request)
-    known = [secret for secret in part(request, MeshSecrets).secrets() if secret.name == name]
+    secrets = part(request, MeshSecrets).secrets(own_tenant(request))
+    known = [secret for secret in secrets if secret.name == name]
+    if own_tenant(request) and not known and len(secrets) >= OF_A_TENANT:
+        raise refuse(403, "too-many-secrets", f"a tenant may store {OF_A_TENANT} secrets: delete one first")
     record_change(request, {"hosts": known[0].hosts} if known else None, {"hosts": body.hosts, "value": MASK})
     return json_answer(await part(request, MeshSecrets).store(name, body.value, body.hosts))
 
@@ -73,6 +80,10 @@ async def _body(request: web.Request) -> SecretBody:
     problems = Problems()
     if not 0 < len(body.value) <= LONGEST:
         problems.add("/value", f"must have 1 to {LONGEST} characters", value=MASK)
+    if len(" ".join(body.hosts or ())) > MOST_HOSTS:
+        problems.add(
+            "/hosts", f"has more than {MOST_HOSTS} characters", remedy="use a pattern such as *.example.com"
+        )
     if body.hosts == []:
         problems.add("/hosts", "is empty", remedy="name a host, or leave out hosts to allow any")
     for index, host in enumerate(body.hosts or ()):

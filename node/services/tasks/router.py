@@ -226,12 +226,14 @@ class TaskRouter:
             operation, arguments["submission"] = "submit", submissions[0]
         else:
             operation, arguments["submissions"] = "submit_sinks", submissions
-        reserved, answer = await self._reserve(tenant, groups), None
+        reserved = await self._reserve(tenant, groups)
         try:
             answer = await self.ask_slot(groups[0].slot, operation, arguments, write=True)
-        finally:
-            if not (answer and answer["created"]):
-                self._host.quotas.release(tenant, reserved)
+        except Refused as refused:
+            self._host.quotas.release(tenant, 0 if refused.problem.state_changed else reserved)
+            raise
+        if not answer["created"]:
+            self._host.quotas.release(tenant, reserved)
         return Submitted(
             ids=[task for group in groups for task in group.ids],
             created=answer["created"],

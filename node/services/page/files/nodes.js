@@ -7,11 +7,11 @@ import { bar, card, count, facts, number, prose, state } from './show.js';
 
 export const nodes = async ({ mesh }) => [
   h('h1', null, 'Nodes'),
-  h('div.grid', null, mesh.nodes.map((node) => h('div', { 'data-key': node.id }, member(node)))),
-  h('p.quiet', null, 'To add a node, run ', h('code', null, 'collect token join'), ' and start the command that it prints on the new host.'),
+  h('div.grid', null, mesh.nodes.map((node) => h('div', { 'data-key': node.id }, member(node, mesh.tenant)))),
+  !mesh.tenant && h('p.quiet', null, 'To add a node, run ', h('code', null, 'collect token join'), ' and start the command that it prints on the new host.'),
 ];
 
-const member = (node) => {
+const member = (node, tenant) => {
   const { load, drain } = node;
   return card(null,
     h('div.title', null, h('h2', null, node.name), state(node.state), node.paused && !node.draining && state('paused'), node.draining && state(drain?.done ? 'drained' : 'draining')),
@@ -25,7 +25,7 @@ const member = (node) => {
       ['weight', String(node.weight)], ['slots', number(node.slots)], ['place', [node.region, node.zone].filter(Boolean).join(' / ')],
       ['version', node.version], ['id', node.id],
     ]),
-    h('div.actions', null, buttons(node)));
+    !tenant && h('div.actions', null, buttons(node)));
 };
 
 const buttons = (node) => {

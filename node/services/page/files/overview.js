@@ -30,7 +30,7 @@ const health = ({ state: how, summary, concerns }, open) =>
   h('section.verdict', { 'data-state': how }, h('h2', null, summary[0].toUpperCase() + summary.slice(1)),
     open > 0 && h('p', null, h('a.error', { href: '#/alerts' }, `${count(open, 'alert')} to look at`)),
     concerns.map((concern) => h('div.concern', { 'data-key': concern.id },
-      h('p', null, h('strong', null, prose(concern.what)), ' ', h('span.quiet', null, 'for ', lasting(concern.since))),
+      h('p', null, h('strong', null, prose(concern.what)), ' ', concern.since && h('span.quiet', null, 'for ', lasting(concern.since))),
       concern.effect && h('p', null, prose(concern.effect)),
       concern.remedy && h('p', null, 'Remedy: ', prose(concern.remedy)))));
 

@@ -59,6 +59,20 @@ async def test_a_used_up_quota_holds_all_work(
                 await asyncio.sleep(0.05)
 
 
+async def test_a_tenant_cannot_fill_the_mesh_with_tokens_and_secrets(
+    node: RunningNode, owner: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.services.secrets.routes.OF_A_TENANT", 1)
+    monkeypatch.setattr("node.services.access.tokens.OF_A_TENANT", 1)
+    async with Client([node.url], await create(owner, "greedy")) as client:
+        for value in ("first value", "second value"):
+            await client.store_secret("greedy.A", value)
+        with pytest.raises(ProblemError, match="may store 1 secrets"):
+            await client.store_secret("greedy.B", "its value")
+        with pytest.raises(ProblemError, match="has 1 access tokens"):
+            await client.create_access_token("more", role="viewer")
+
+
 async def test_two_nodes_share_the_quotas(tmp_path: Path) -> None:
     endless = {**SMALL, "source": {"plugin": "bench", "records": 10**6}, "limits": {"rate": 1}, "tenant": "t"}
     with (

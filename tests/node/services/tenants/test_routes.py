@@ -40,6 +40,10 @@ def both(node: RunningNode) -> Neighbours:
         async with Client([node.url], token) as rival:
             await rival.store_secret("rival.KEY", "its value")
             await rival.hold_lock("x", ttl=3600, holder="rival")
+            await rival.request("POST", "/v1/alerts", dict, body=encode({"text": "rival"}))
+            await rival.request(
+                "POST", "/v1/silences", dict, body=encode({"expires": "1h", "reason": "rival"})
+            )
             specs = copying("rival.jsonl", name="x"), {**SMALL, "name": "rival", "expect": {"records": 99}}
             tasks = [await over(rival, (await rival.submit(spec)).id) for spec in specs]
             tasks.append(await rival.submit({**YEARLY, "name": "rival-later"}))
@@ -102,6 +106,8 @@ async def test_a_tenant_sees_its_own_part_of_everything(node: RunningNode, both:
         for path in (
             "tasks",
             "failures",
+            "alerts",
+            "silences",
             "secrets",
             "locks/x",
             "audit",
