@@ -163,6 +163,13 @@ class Totals(Fact, frozen=True, array_like=True):
         )
 
 
+class StreamProfile(Fact, frozen=True, array_like=True):
+    """What was read of one stream. fields: name -> bits of `node.core.forecast.streams`; None if they are unknown."""
+
+    records: Number
+    fields: dict[str, Number] | None = None
+
+
 class RunFact(Fact, frozen=True, array_like=True):
     """A run as one steward saw it. state: running, succeeded, partial, failed, cancelled.
 
@@ -188,6 +195,7 @@ class RunFact(Fact, frozen=True, array_like=True):
     shards: dict[str, Number] = {}
     since: Any = None
     published: bool = False
+    streams: dict[str, StreamProfile] = {}
 
 
 class PlannedShard(Fact, frozen=True, array_like=True):

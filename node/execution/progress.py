@@ -9,12 +9,13 @@ from typing import Any
 
 import msgspec
 
+from node.core.forecast.streams import MOST_STREAMS, counted, is_name
 from node.core.protocol.jobs import Counts, DeadLetter, Report
 from node.execution.dead_letters import DeadLetters
 from node.execution.plugins import Cadence, JobPlugins
 from plugins.api import Batch, Dropped, Position
 from plugins.ordering import begun, of_texts, value_of
-from state.facts import STAGES, Drops, Fields, Spent, joined, united
+from state.facts import STAGES, Drops, Fields, Spent, StreamProfile, joined, united
 
 SHOWN = 100
 """Characters of the example of a dropped record."""
@@ -34,6 +35,8 @@ class Progress:
         self._reported = self._lap_at = now
         self._spent = dict.fromkeys(STAGES, 0.0)
         self._live = Counts()
+        self._recurs = bool(plugins.spec.name or plugins.spec.schedule)
+        self._streams: dict[str, StreamProfile] = {}
         self._open_high = self._high = begun(job.high)
         self._text = of_texts(job.since.value) if job.since else False
         self._held: int | None = None
@@ -83,6 +86,10 @@ class Progress:
         if batch.rejected:
             self.letters.add_rejected(batch, step)
         self.left_out(batch.dropped)
+        if self._recurs and (batch.records or batch.rejected):
+            known = self._streams.get(batch.stream)
+            if known or (len(self._streams) < MOST_STREAMS and is_name(batch.stream)):
+                self._streams[batch.stream] = counted(known, batch.records, len(batch.rejected))
 
     def left_out(self, dropped: Sequence[Dropped]) -> None:
         """Count what the source or a transform has left out."""
@@ -145,6 +152,7 @@ class Progress:
             "position": self.position,
             "held": self._held,
             "spent": self._spent_ms(),
+            "streams": self._streams,
             "high": self.high,
             "letters": self._last_portion(),
             "counts": msgspec.structs.replace(self.counts),

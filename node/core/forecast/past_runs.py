@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from node.core.forecast.baseline import Baseline, Season
 from node.core.forecast.prediction import MovingAverage
+from node.core.forecast.streams import MOST_STREAMS, Schemas
 from node.schema import Anomaly, Band, TaskSpec
 from node.spec.effective import Effective
 from node.spec.schedule import next_instant, zone
@@ -29,6 +30,9 @@ class Figure(NamedTuple):
     least: float
     share: float
     falls: bool = False
+
+    def baseline(self) -> Baseline:
+        return Baseline(least=self.least, share=self.share)
 
 
 FIGURES = {
@@ -65,6 +69,8 @@ class PastRuns:
         self.last_good: RunFact | None = None
         self.figures: dict[str, float] = {}
         self._baselines: dict[str, Baseline] = {}
+        self._streams: dict[str, Baseline] = {}
+        self._schemas = Schemas()
         self._milliseconds = MovingAverage()
         self._seasonal = _has_seasons(effective.spec)
         self._seen: set[str] = set()
@@ -91,27 +97,39 @@ class PastRuns:
             return []
         spec, first = self.effective.spec, self.last_good is None
         self.last_good, self.figures = fact, figures_of(run, fact)
-        found = [] if first else list(_new_fields(fact))
+        found = list(self._schemas.changes(fact.streams)) or ([] if first else list(_new_fields(fact)))
         # A retry does only a part of the work. The first incremental run reads all that was there before.
         if kind != "retry" and not (first and spec.mode == "incremental"):
             self._milliseconds.add(self.figures["duration"] * 1000)
-            found += self._compared(self._season(fact.scheduled_ms), judge=judge)
+            found += self._compared(fact, judge=judge)
         return [*_out_of_bounds(spec, fact), *(found if spec.expect.anomalies else ())]
 
-    def _compared(self, season: Season, *, judge: bool) -> list[Anomaly]:
-        found = {}
-        for name, figure in FIGURES.items():
-            if name not in self._baselines:
-                self._baselines[name] = Baseline(least=figure.least, share=figure.share)
-            baseline, value = self._baselines[name], self.figures[name]
+    def _compared(self, fact: RunFact, *, judge: bool) -> list[Anomaly]:
+        season = self._season(fact.scheduled_ms)
+        found: dict[str, list[Anomaly]] = {}
+        for name, stream, baseline, value in self._measured(fact):
+            figure = FIGURES[name]
             if not judge:
                 baseline.remember(season, value)
             elif (usual := baseline.add(season, value)) is not None and (value > usual or figure.falls):
                 cause = f"{name.replace('_', ' ')} {'above' if value > usual else 'below'} normal"
-                found[name] = Anomaly(cause, f"{figure.text(value)} instead of about {figure.text(usual)}")
+                text = f"{figure.text(value)} instead of about {figure.text(usual)}"
+                found.setdefault(name, []).append(Anomaly(cause, f"{stream}: {text}" if stream else text))
         if "records" in found:
             found.pop("bytes", None)  # the same news
-        return list(found.values())
+        return [anomaly for same in found.values() for anomaly in same[:10]]
+
+    def _measured(self, fact: RunFact) -> Iterator[tuple[str, str, Baseline, float]]:
+        """Figure, stream, baseline and value: of the whole run, then the records of each of several streams."""
+        self._baselines = self._baselines or {name: figure.baseline() for name, figure in FIGURES.items()}
+        for name, baseline in self._baselines.items():
+            yield name, "", baseline, self.figures[name]
+        for stream in fact.streams if len(fact.streams) > 1 else ():
+            if stream not in self._streams and len(self._streams) < MOST_STREAMS:
+                self._streams[stream] = FIGURES["records"].baseline()
+        for stream, baseline in self._streams.items() if fact.streams else ():
+            profile = fact.streams.get(stream)
+            yield "records", stream, baseline, max(0, profile.records) if profile else 0
 
     def _season(self, ms: int) -> Season:
         if not self._seasonal:
@@ -145,7 +163,7 @@ def _has_seasons(spec: TaskSpec) -> bool:
 
 def _new_fields(fact: RunFact) -> Iterator[Anomaly]:
     for stream, names in fact.totals.fields.items():
-        yield Anomaly("new fields", f"{stream or 'the source'} has new fields: {', '.join(names[:10])}")
+        yield Anomaly("fields changed", f"{stream or 'the source'} has new fields: {', '.join(names[:10])}")
 
 
 def _out_of_bounds(spec: TaskSpec, fact: RunFact) -> Iterator[Anomaly]:

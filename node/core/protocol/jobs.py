@@ -11,7 +11,7 @@ import msgspec
 
 from node.schema import TenantPolicy
 from plugins.api import Range, ShardPlan, Since, Token
-from state.facts import Drops, Fields, Spent
+from state.facts import Drops, Fields, Spent, StreamProfile
 
 
 class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -209,6 +209,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     reached: Any = None
     notes: dict[str, Any] = {}
     spent: Spent = ()
+    streams: dict[str, StreamProfile] = {}
 
 
 class BundleReport(msgspec.Struct, frozen=True):

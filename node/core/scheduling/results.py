@@ -3,6 +3,7 @@
 import math
 
 from gossip.identity import NodeId
+from node.core.forecast import streams
 from node.core.protocol import messages
 from node.core.protocol.jobs import Counts, JobKey, Report
 from node.core.scheduling.dead_letters import in_facts, left, letters_from, replayed, superseded
@@ -117,6 +118,7 @@ class Results:
                 self._planned_run(work, run, report)
             case "done":
                 self._take_position(work, run, shard, report)
+                run.streams = streams.added(run.streams, report.streams)
                 self._done(work, run, shard)
             case "failed":
                 self._take_position(work, run, shard, report)

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from gossip.identity import NodeId
+from node.core.forecast.streams import storable
 from node.core.protocol.jobs import JobKey, missing_cursor, unusable
 from node.core.scheduling.pace import Pace
 from node.spec.effective import Effective
@@ -175,9 +176,32 @@ class LiveRun:
     """
 
     __slots__ = (
-        "cancelled_since", "effective", "error", "facts_dirty", "found", "generation", "known", "least",
-        "maybe_published", "name", "origin", "pace", "phase", "published", "ranges", "request", "scheduled_ms",
-        "shards", "since", "solo", "started_ms", "step", "token", "unrecorded_ends", "with_letters",
+        "cancelled_since",
+        "effective",
+        "error",
+        "facts_dirty",
+        "found",
+        "generation",
+        "known",
+        "least",
+        "maybe_published",
+        "name",
+        "origin",
+        "pace",
+        "phase",
+        "published",
+        "ranges",
+        "request",
+        "scheduled_ms",
+        "shards",
+        "since",
+        "solo",
+        "started_ms",
+        "step",
+        "streams",
+        "token",
+        "unrecorded_ends",
+        "with_letters",
     )  # fmt: skip
 
     def __init__(
@@ -189,6 +213,7 @@ class LiveRun:
         self.generation = effective.generation
         self.token = token
         self.scheduled_ms = request.at_ms
+        self.streams: dict[str, model.StreamProfile] = {}
         self.started_ms = now_ms
         self.pace = Pace()
         self.origin = ""
@@ -350,6 +375,7 @@ class LiveRun:
             shards=self.shards.states(),
             since=self.since,
             published=self.published,
+            streams=storable(self.streams, self.totals().read) if finished_ms and self.streams else {},
         )
 
 

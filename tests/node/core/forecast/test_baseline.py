@@ -14,7 +14,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pyarrow import csv
 
-from node.core.forecast.baseline import Baseline
 from node.core.forecast.past_runs import FIGURES
 from node.core.forecast.prediction import MovingAverage
 from tests.scenarios import flights
@@ -26,8 +25,7 @@ FOUND = {0: 100, 0.5: 100, 0.7: 99, 0.8: 41, 1.3: 97, 2: 100}
 """A day's volume times this -> the percentage that must be found."""
 
 
-def volume() -> Baseline:
-    return Baseline(least=FIGURES["records"].least, share=FIGURES["records"].share)
+volume = FIGURES["records"].baseline
 
 
 @pytest.fixture(scope="module")

@@ -8,6 +8,7 @@ from node.core.protocol.jobs import Counts
 from node.core.task_view import TaskReader
 from node.schema import Band
 from sharding.ids import parse
+from state.facts import StreamProfile
 from tests.node.core.desk import Desk, spec
 
 
@@ -19,16 +20,17 @@ class Feed:
         self.desk.join()
         (self.id,) = self.desk.submit(spec(schedule="every 30s", **fields), name="feed")
         for _ in range(15):
-            self.run(Counts(1000, 1000))
+            self.run(Counts(1000, 1000), orders=950, refunds=50)
 
     def begin(self, seconds: float) -> None:
         while not self.desk.jobs:
             self.desk.step(1, pace=1)
         self.desk.step(seconds, pace=1)
 
-    def run(self, counts: Counts, seconds: float = 2) -> list[str]:
+    def run(self, counts: Counts, seconds: float = 2, **streams: int) -> list[str]:
         self.begin(seconds)
-        self.desk.end(*self.desk.jobs.values(), counts=counts)  # type: ignore[arg-type]  # there is one job
+        (job,) = self.desk.jobs.values()
+        self.desk.end(job, counts=counts, streams={name: StreamProfile(n) for name, n in streams.items()})
         run = self.reader().task().run
         assert run is not None
         return [f"{anomaly.cause}: {anomaly.text}" for anomaly in run.anomalies]
@@ -46,11 +48,16 @@ class Feed:
         (Counts(400, 400), 2, ["records below normal: 400 records instead of about 1,000 records"]),
         (Counts(1000, 1000), 20, ["duration above normal: 20 s instead of about 2 s"]),
         (Counts(1000, 1000, bytes=9000), 2, ["bytes above normal: 9,000 bytes instead of about 0 bytes"]),
-        (Counts(1000, 1000, fields={"orders": ["tax"]}), 2, ["new fields: orders has new fields: tax"]),
+        (Counts(1000, 1000, fields={"orders": ["tax"]}), 2, ["fields changed: orders has new fields: tax"]),
     ],
 )
 def test_a_run_is_compared_with_those_before(counts: Counts, seconds: float, found: list[str]) -> None:
     assert Feed().run(counts, seconds) == found
+
+
+def test_a_small_stream_that_dries_up_is_found() -> None:
+    (found,) = Feed().run(Counts(950, 950), orders=950)
+    assert found == "records below normal: refunds: 0 records instead of about 50 records"
 
 
 def test_fixed_bounds_hold_without_comparing() -> None:
