@@ -87,7 +87,7 @@ class NewAlert(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 class NewSilence(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """It holds back the alerts that match all given keys. `alert`: an id. `tasks`: a name, or a pattern with *."""
 
-    expires: Lifetime
+    expires: Lifetime = 7200.0
     alert: Text | None = None
     rule: Text | None = None
     tenant: Name | None = None

@@ -106,7 +106,9 @@ async def test_tasks_are_found_marked_paused_and_resumed(node: RunningNode, tab:
 
 
 @BROWSER
-async def test_a_record_that_was_set_aside_is_shown_as_text(node: RunningNode, tab: Tab) -> None:
+async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(
+    node: RunningNode, tab: Tab
+) -> None:
     await tab.evaluate("location.hash = '#/tasks/aside/errors'")
     await tab.sees("Records that were set aside")
     await tab.evaluate("document.querySelector('summary').click()")
@@ -119,6 +121,13 @@ async def test_a_record_that_was_set_aside_is_shown_as_text(node: RunningNode, t
     ):
         await tab.evaluate(f"location.hash = '#/tasks/aside/{part}'")
         await tab.sees(text)
+    await tab.click("Errors")
+    await tab.sees("Records that were set aside")
+    await tab.evaluate(
+        "document.querySelector('summary').click(); document.querySelector('textarea').value = '{\"n\": 2}'"
+    )
+    await tab.click("Deliver the corrected record")
+    await tab.sees("succeeded")
 
 
 @BROWSER

@@ -75,7 +75,7 @@ class Courier:
         for name, (_, allowed) in secrets.items():
             if allowed is not None and (refusal := hosts.refusal(name, allowed, hosts.hosts_in(url))):
                 raise Undelivered(refusal)
-        return url, secrets[receiver.password["secret"]][0] if receiver.password else ""
+        return url, secrets[receiver.password["secret"]][0] if isinstance(receiver.password, dict) else ""
 
     async def _send(self, receiver: Receiver, message: Message, *, url: str, password: str) -> None:
         if receiver.kind == "apprise":

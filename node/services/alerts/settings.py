@@ -22,7 +22,7 @@ class Receiver(Section, kw_only=True):
     kind: Literal["webhook", "alertmanager", "email", "apprise", "heartbeat"] = "webhook"
     url: str | SecretName
     user: str | None = None
-    password: SecretName | None = None
+    password: str | SecretName | None = None
     to: tuple[Mailbox, ...] = ()
     from_: Mailbox | None = msgspec.field(name="from", default=None)
     tenant: Name | None = None
@@ -34,6 +34,10 @@ class Receiver(Section, kw_only=True):
         return {value["secret"] for value in (self.url, self.password) if isinstance(value, dict)}
 
     def check(self) -> None:
+        if self.password and isinstance(self.password, str):
+            raise ValueError(
+                'password must be a secret; run `collect secrets set NAME`, and give {secret = "NAME"}'
+            )
         if self.kind == "email" and not (self.to and self.from_):
             raise ValueError('an e-mail needs addresses; add from = "a@example.org", to = ["b@example.org"]')
         if self.kind == "email" and self.password and not self.user:

@@ -11,12 +11,15 @@ const COLUMNS = [
 ];
 const ACTIONS = ['pause', 'resume', 'retry', 'cancel'];
 const LIMIT = 100;
+const SORTED = 2000; // a node cannot sort more tasks, so it tries only if you ask
+
+const total = (mesh) => Object.values(mesh.tasks).reduce((a, b) => a + b, 0);
 
 const marked = new Set();
 
 export const tasks = async ({ mesh, query, refresh }) => {
   const filter = { state: query.get('state'), name: query.get('name'), tenant: query.get('tenant'), last_run: query.get('last_run') };
-  const sort = query.get('sort') ?? '-updated';
+  const sort = query.get('sort') ?? (!filter.name && (mesh.tasks[filter.state] ?? total(mesh)) > SORTED ? '' : '-updated');
   const page = await get('/v1/tasks', { ...filter, sort, limit: LIMIT, cursor: query.get('cursor') });
   const shown = new Set(page.items.map((task) => task.id));
   for (const id of marked) if (!shown.has(id)) marked.delete(id);
@@ -46,7 +49,7 @@ const filters = (mesh, filter, go) =>
     h('button.chip', { 'aria-pressed': String(Boolean(filter.last_run)), onclick: () => go({ last_run: !filter.last_run && 'failed' }) }, 'last run failed'),
     h('div.chips', null, ['', ...Object.keys(mesh.tasks)].map((word) =>
       h('button.chip', { 'aria-pressed': String((filter.state ?? '') === word), onclick: () => go({ state: word }) },
-        word ? state(word) : 'all', ' ', number(word ? mesh.tasks[word] : Object.values(mesh.tasks).reduce((a, b) => a + b, 0))))));
+        word ? state(word) : 'all', ' ', number(word ? mesh.tasks[word] : total(mesh))))));
 
 const search = (label, value, work) => h('input', {
   type: 'search', placeholder: label, 'aria-label': label, value: value ?? '', onchange: (event) => work(event.target.value.trim()),

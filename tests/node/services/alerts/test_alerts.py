@@ -13,7 +13,7 @@ import pytest
 
 from node.cli.app import run
 from node.client.alerts import AlertSetup, Silence
-from node.client.client import Client, ProblemError
+from node.client.client import Client, ProblemError, encode
 from node.service import Service
 from node.services import SERVICES
 from tests.node.running import RunningNode, over, ready
@@ -186,6 +186,30 @@ async def test_mail_arrives_but_no_password_travels_without_tls(
         assert await collect("alert test login") == 1
 
 
+async def test_a_tenant_sees_and_silences_only_its_own(node: RunningNode, client: Client) -> None:
+    assert await collect("tenant create north") == 0
+    assert await collect("alert send 'of the mesh'") == 0
+    foreign = await firing(client, "of the mesh")
+    token = await client.create_access_token("north", role="operator", tenant="north")
+    async with Client([node.url], token.token) as north:
+        assert await north.request("GET", "/v1/alerts", list) == []
+        with pytest.raises(ProblemError, match="there is no alert"):
+            await north.request("POST", f"/v1/alerts/{foreign.id}/resolve", dict)
+        silence = await north.request("POST", "/v1/silences", Silence, body=encode({"expires": "1h"}))
+    assert not (await firing(client, "of the mesh")).silenced
+    assert await collect(f"alert unsilence {silence.id}") == 0
+    assert await collect(f"alert resolve {foreign.id}") == 0
+
+
+async def test_a_renamed_column(node: RunningNode, client: Client, inbox: Inbox) -> None:
+    (node.root / "prices.csv").write_text("id,net price\n" + "1,2\n" * 30)
+    source, sink = {"plugin": "csv", "path": "prices.csv"}, {"plugin": "jsonl", "path": "prices"}
+    await over(client, (await client.submit({"name": "prices", "source": source, "sink": sink})).id)
+    (node.root / "prices.csv").write_text("id,cost\n" + "1,2\n" * 30)
+    await client.control("prices", "run")
+    await inbox.gets("prices: net price is gone, cost is new")
+
+
 @pytest.mark.usefixtures("client")
 async def test_the_settings_of_the_guide_are_accepted() -> None:
     lines = re.findall(r"^collect (config set .*)", (ROOT / "docs" / "alerts.md").read_text(), re.MULTILINE)
@@ -198,6 +222,7 @@ async def test_the_settings_of_the_guide_are_accepted() -> None:
         ("receivers.x", {"url": "ftp://x"}, "must begin with http"),
         ("receivers.x", {"url": "http://me:sesame@x"}, "holds a password"),
         ("receivers.x", {"kind": "email", "url": "smtp://x"}, "needs addresses"),
+        ("receivers.x", {"url": "http://x", "password": "sesame"}, "must be a secret"),
         ("rules.x", {"metric": "lag"}, "needs one bound"),
         ("rules.x", {"metric": "lag", "above": "soon"}, "is not a duration"),
     ],
