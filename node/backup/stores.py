@@ -40,9 +40,9 @@ class FolderStore:
 
     def create(self, name: str, data: bytes) -> None:
         path = self._top / name
-        for inner in reversed(
-            Path(name).parents[:-1]
-        ):  # never the top: it may be a share that is not mounted
+        if not self._top.is_dir():
+            raise OSError(f"there is no folder {self._top}; create it, or mount it")
+        for inner in reversed(Path(name).parents[:-1]):
             with contextlib.suppress(FileExistsError):
                 (self._top / inner).mkdir()
                 sync_folder(self._top / inner.parent)

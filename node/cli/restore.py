@@ -57,7 +57,7 @@ def restore(
     Tasks that the mesh has stay as they are. For example:
 
         collect restore /mnt/backup --identity backup.key --settings
-        collect restore s3://backups/collect --identity backup.key --at 2h --task orders
+        collect restore s3://backups --identity backup.key --at 2h --task orders
 
     Args:
         backup: The folder or bucket, as `url` in [backup] of node.toml.

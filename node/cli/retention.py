@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 
 from node.cli.control import confirm
-from node.cli.failures import OK, PARTLY, Failure
+from node.cli.failures import OK, PARTLY, USAGE, Failure
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
 from node.schema import Deletion
@@ -24,9 +24,8 @@ def retention(
 ) -> int:
     """Delete now what the rules of retention name. Nodes do it every hour.
 
-    For example:
+    A rule is the setting retention.TENANT or retention.TENANT:TASK. For example:
 
-        collect config set retention.sales '{tasks = "7d", dead_letters = "30d"}'
         collect retention --plan
 
     Args:
@@ -63,6 +62,8 @@ def erase(
         plan: Only count.
         yes: Do not ask.
     """
+    if not values:
+        raise Failure("name a field and its values, such as: collect erase email ann@example.com", USAGE)
     if not (plan or yes):
         confirm(f"erase these records from {task or 'all tasks'} of {tenant or 'all tenants'}, for good?")
     return _sweep(

@@ -5,8 +5,9 @@ written as it was read. The source skips blank lines.
 """
 
 import contextlib
+import io
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, cast
 
 import msgspec
 
@@ -16,7 +17,7 @@ from plugins.erasure import Erasure
 from plugins.files.line_source import LineCollector, LineReader, lines_of
 from plugins.files.parts import Part
 from plugins.files.places import Unit
-from plugins.files.sink import FileSink, FileSinkOptions
+from plugins.files.sink import BLOCK, FileSink, FileSinkOptions
 from plugins.files.source import Chunk, FileOptions
 from plugins.options import about
 
@@ -105,7 +106,7 @@ class JsonlSink(FileSink):
 
     def _sift(self, erasure: Erasure, name: str, rest: Part | None) -> int:
         found = 0
-        with self._store.open(name) as file:
+        with io.BufferedReader(cast("io.RawIOBase", self._store.open(name)), BLOCK) as file:
             for line in file:
                 if erasure.matches(_decoder_exactly.decode(line).get(erasure.field)):
                     found += 1

@@ -134,9 +134,11 @@ class Backups:
     async def restore(self, records: Mapping[str, str]) -> list[str]:
         """Merge records into the commons, as those of a node that was away. Returns the kinds that have changed."""
         try:
-            return await keep(self._host.membership, partial(self._merge, records))
+            kinds = await keep(self._host.membership, partial(self._merge, records))
         except (BadRoster, ValueError) as error:
             raise refuse(422, "invalid", f"these records are not from a backup: {error}") from None
+        self._host.settings.refresh()
+        return kinds
 
     async def _merge(self, records: Mapping[str, str], keeper: Enrollment) -> list[str]:
         kinds = []

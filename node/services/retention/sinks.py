@@ -1,6 +1,7 @@
 """Has the sinks of a task delete records, on a node that could run the task."""
 
 import asyncio
+from contextlib import nullcontext
 from typing import Any
 
 import msgspec
@@ -14,7 +15,7 @@ from node.execution.plugins import JobPlugins
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import Host
-from plugins.api import Permanent
+from plugins.api import CollectError, Permanent
 from plugins.erasure import Erasure
 from sharding.ownership import NO_TOKEN
 
@@ -54,15 +55,18 @@ class SinkErasures:
             spec=arguments["spec"],
             token=NO_TOKEN,
         )
-        plugins, locks = (
-            self._host.plugins_of(job),
-            TaskLocks(self._host.locks.answer, tenant, lambda: "an erasure"),
-        )
+        locks = TaskLocks(self._host.locks.answer, tenant, lambda: "an erasure")
+        try:
+            plugins = self._host.plugins_of(job)
+        except CollectError as error:
+            return 0, str(error)
         count, problem = 0, None
         for index, table in enumerate(plugins.spec.sink):
             try:
                 # Of two that rewrite one file, the later would bring back what the earlier has erased.
-                async with locks.hold(f"erase-{erasure.task}", wait=LOCK_WAIT):
+                async with (
+                    nullcontext() if erasure.plan else locks.hold(f"erase-{erasure.task}", wait=LOCK_WAIT)
+                ):
                     count += await _erase(plugins, index, erasure)
             except Exception as error:  # noqa: BLE001 -- a plugin may raise anything
                 problem = failure(error, f"sink {table['plugin']}", plugins.secret_values).message

@@ -139,6 +139,8 @@ class Sweeps:
             await self._tasks(first, _since(rule.tasks), done)
 
     async def _records(self, reader: TaskReader, erasure: Erasure, done: Deletion) -> None:
+        if erasure.before and reader.desired.deleted:  # it may have moved to a mesh with other rules
+            return
         runs, running = len(reader.facts.runs), reader.state()[0] == "running"
         if running or runs or reader.id.place in reader.entry.done:
             count, problem = await self._sinks.erase(

@@ -61,12 +61,23 @@ class Histories:
         if named and named != history.id:
             return "differs"
         if request.check and not named:
-            await self._router.admit([self._router.checker().check_line(history.task().effective.raw)])
+            await self._check(history)
         arguments = {
             "slot": task.slot, "batch": task.batch, "facts": data, "plan": request.plan, "pause": not request.resume,
             "origin": self._core.me, "roots": {name: roots[name][1] for name in entry.roots},
         }  # fmt: skip
         return await self._router.ask_slot(task.slot, "import", arguments, write=True)
+
+    async def _check(self, history: History) -> None:
+        task = history.task().effective
+        if task.spec.isolated and task.spec.tenant not in self._host.quotas.tenants:
+            raise ValueError(f"it lacks the tenant; run `collect tenant create {task.spec.tenant}` there")
+        checked = self._router.checker().check_line(task.raw)
+        if checked.spec.isolated != task.spec.isolated:
+            raise ValueError(
+                "it isolates the tenant, and this task is not isolated; submit the task there instead"
+            )
+        await self._router.admit([checked])
 
     # ---- on a replica of the slot
 

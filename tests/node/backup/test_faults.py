@@ -76,7 +76,7 @@ async def test_the_backup_heals_after_faults(tmp_path: Path, monkeypatch: pytest
         for name in "abc":
             await client.submit({**SPEC, "name": name})
         await until(lambda: warns("s behind"), "a warning of the lag")
-        assert "No such file" in (await drill(client)).problems[0]
+        assert "there is no folder" in (await drill(client)).problems[0]
         folder.mkdir()
         assert (await drill(client)).problems == []
         assert names(folder) == set("abc")

@@ -56,6 +56,21 @@ def test_a_person_is_erased(collect: Terminal) -> None:
     assert counts(collect.json("erase who ann joanna --task people --plan --context far")) == [(0, 0, 1)]
 
 
+def test_an_isolated_tenant_erases_its_own_records_and_moves_with_its_settings(collect: Terminal) -> None:
+    collected(collect, "both")
+    collect("tenant create sales")
+    Path("token").write_text(collect("access create anna --role admin --tenant sales"))
+    (own := collect.root / "tenants" / "sales").mkdir(parents=True, exist_ok=True)
+    task(own, "both")
+    collect("submit task.json --wait --token-file token", PARTLY)
+    assert counts(collect.json("erase who bob --yes --token-file token")) == [(0, 1, 0)]
+    assert (collect.published("tenants/sales/both"), collect.published("both")) == ([0, 2], [0, 1, 2])
+    assert "tenant create sales" in collect("move both --tenant sales --to far", FAILED)
+    collect("backup drill")
+    collect("restore backup --identity key --task none --settings --yes --context far")
+    collect("move both --tenant sales --to far")
+
+
 def test_rules_delete_what_is_too_old(collect: Terminal) -> None:
     collected(collect, "aging")
     rule = "config set retention.default:aging"
