@@ -95,7 +95,7 @@ def _node_facts(node: Node) -> Panel:
     table.add_row("state", state(node.state))
     table.add_row("addresses", plain("  ".join(f"{k} {v}" for k, v in sorted(node.addresses.items()))))
     table.add_row("slots", f"{view.number(node.slots)}   version {node.version}   boot {node.boot}")
-    table.add_row("cpu", bar(node.load.get("cpu", 0.0)))
+    table.add_row("cpu", bar(node.load.get("cpu")))
     table.add_row("plugins", plain("  ".join(sorted(node.plugins))))
     table.add_row("note", plain(node.reason or "-"))
     return Panel(table, title=plain(node.name), title_align="left", height=9)

@@ -109,7 +109,7 @@ class MemberRow(NamedTuple):
     state: str
     region: str
     slots: str
-    cpu: float
+    cpu: float | None
     memory: str
     running: str
     queued: str
@@ -213,10 +213,10 @@ def _member(node: Node) -> MemberRow:
         state=node.state,
         region=f"{node.region}/{node.zone}" if node.zone else node.region,
         slots=number(node.slots),
-        cpu=min(1.0, max(0.0, load.get("cpu", 0.0))),
-        memory=f"{load.get('rss', 0) / 2**20:,.0f} MB",
-        running=number(load.get("running", 0)),
-        queued=number(load.get("queued", 0)),
+        cpu=min(1.0, max(0.0, load["cpu"])) if "cpu" in load else None,
+        memory=f"{load['rss'] / 2**20:,.0f} MB" if "rss" in load else "-",
+        running=number(load.get("running")),
+        queued=number(load.get("queued")),
         rate=number(load.get("records_per_s", 0)),
         note=", ".join(filter(None, notes)),
     )

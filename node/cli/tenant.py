@@ -24,7 +24,6 @@ def create(name: Name, /, *changes: Change, output: Output = "table", endpoint: 
     For example:
 
         collect tenant create sales weight=3 tasks=1000 bytes_per_day=50GB
-        collect access create anna --role admin --tenant sales
     """
     return _print(_ask(endpoint, "POST", name, _body(changes, TenantPolicy)), output)
 

@@ -169,15 +169,26 @@ class JobLoop(Generic[T]):
     def __init__(self, run: Callable[[T, "asyncio.Task[None]"], Awaitable[None]], turn: Turn) -> None:
         self._run = run
         self._turn = turn
-        self._queue: deque[T] = deque()
+        self._queue: dict[str, deque[T]] = {}
+        """Tenant -> its jobs. Tenants take turns, because thousands of jobs may be leased ahead."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._ready = False
         """A lane will check the queue before the event loop waits for anything."""
         self._watched = False
 
-    def add(self, item: T) -> None:
-        self._queue.append(item)
+    def add(self, item: T, tenant: str = "") -> None:
+        if tenant not in self._queue:
+            self._queue[tenant] = deque()
+        self._queue[tenant].append(item)
         self._open()
+
+    def _next(self) -> T:
+        tenant = next(iter(self._queue))
+        items = self._queue.pop(tenant)
+        item = items.popleft()
+        if items:
+            self._queue[tenant] = items
+        return item
 
     async def join(self) -> None:
         """Wait until no job is queued or running."""
@@ -201,7 +212,7 @@ class JobLoop(Generic[T]):
         turn, task = self._turn, asyncio.current_task()
         assert task is not None
         while self._queue:
-            item = self._queue.popleft()
+            item = self._next()
             self._ready = False
             self._watch()
             await self._run(item, task)

@@ -166,7 +166,7 @@ class Runner:
             if (run := self._together(jobs)) is not None:
                 self._bundles.append(run)
                 if len(self._bundles) == 1:
-                    self._loop.add(run)
+                    self._loop.add(run, jobs.first.tenant)
                 return
             self._on_report(BundleReport(jobs, [], 0.0, last=True))
         for job in jobs:
@@ -245,7 +245,7 @@ class Runner:
 
     def _accept(self, job: Job) -> None:
         entry = self._entries[job.key] = _Entry(job)
-        self._loop.add(entry)
+        self._loop.add(entry, job.tenant)
 
     def _entry(self, key: JobKey) -> _Entry | None:
         """A member of a bundle becomes a job of its own now."""
@@ -327,7 +327,9 @@ class Runner:
             return
         self._bundles.remove(run)
         if self._bundles:
-            self._loop.add(self._bundles[0])
+            tenant = run.bundle.first.tenant
+            self._bundles.sort(key=lambda other: other.bundle.first.tenant == tenant)  # tenants take turns
+            self._loop.add(self._bundles[0], self._bundles[0].bundle.first.tenant)
         if run.current is not None:
             entry = self._entries[run.current] = _Entry(run.bundle.job(run.current))
             entry.control = run.control
@@ -340,7 +342,7 @@ class Runner:
     def _left_bundle(self, entry: _Entry, last: Report | None) -> None:
         entry.control = None
         if last is None:
-            self._loop.add(entry)
+            self._loop.add(entry, entry.job.tenant)
         else:
             self._on_job_report(last)
 

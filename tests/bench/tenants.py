@@ -15,7 +15,8 @@ from tests.node.running import over
 from tests.node.services.tenants.conftest import SMALL, change, create
 
 FLOOD, REQUEST = 500_000, 10_000
-TASK = {**SMALL, "source": {"plugin": "bench", "records": 500}, "priority": 9}
+RECORDS = 500
+TASK = {**SMALL, "source": {"plugin": "bench", "records": RECORDS}, "priority": 9}
 ROUNDS = 20
 
 
@@ -58,6 +59,14 @@ async def _used(owner: Client, quota: str) -> Counter[str]:
     )
 
 
+async def _next_tasks(owner: Client, count: int) -> Counter[str]:
+    """Tenant -> the records that it reads until so many more tasks have ended."""
+    before = await _used(owner, "records_per_day")
+    while (done := await _used(owner, "records_per_day") - before).total() < count * RECORDS:
+        await asyncio.sleep(1)
+    return done
+
+
 async def _waits(owner: Client) -> str:
     took = []
     for _ in range(ROUNDS):
@@ -79,10 +88,8 @@ async def shares(url: str) -> None:
         for heavy, light in ("ab", "ba"):
             await change(owner, heavy, weight=3, running=None)
             await change(owner, light, weight=1, running=None)
-            await asyncio.sleep(2)
-            before = await _used(owner, "records_per_day")
-            await asyncio.sleep(10)
-            done = await _used(owner, "records_per_day") - before
+            await _next_tasks(owner, 15_000)  # the nodes have leased some under the old weights
+            done = await _next_tasks(owner, 20_000)
             print(f"weights {heavy} : {light} = 3 : 1 give {done[heavy] / done[light]:.2f} : 1")
 
 

@@ -23,6 +23,8 @@ from state.merge import Request
 from state.replication.messages import Send
 
 BULK_AT_ONCE = 500
+BULK_SHARED = 32
+"""Tasks of one lease while other tenants wait. Larger leases follow the weights only over a longer time."""
 MIN_BUNDLE = 3
 """Fewer jobs cost less one by one."""
 MAX_TURNS = 400
@@ -249,7 +251,8 @@ class Leasing:
         node = self._node_for_short(needs)
         if node is None:
             return 0
-        count = min(self._credit_of(node).short, BULK_AT_ONCE, self.table.backlog.room(group.tenant))
+        most = BULK_SHARED if self.table.backlog.contended else BULK_AT_ONCE
+        count = min(self._credit_of(node).short, most, self.table.backlog.room(group.tenant))
         places = group.take(count, node, self.table.now)
         self._lease(node, self._jobs_of(group, places, node))
         self._spend(node, short=len(places))

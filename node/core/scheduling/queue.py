@@ -123,6 +123,11 @@ class Backlog:
         """The same for one tenant."""
         return any(tenant in lane.queues for lane in self._lanes)
 
+    @property
+    def contended(self) -> bool:
+        """Whether short items of several tenants wait."""
+        return len(self._lanes[True].queues) > 1
+
     def limit(self, limits: Mapping[str, int], items: Iterable[Item]) -> None:
         """Replace the limits. `items`: all that may have leased jobs now."""
         self.limits, self._served = limits, {tenant: set() for tenant in limits}

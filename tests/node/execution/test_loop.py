@@ -51,3 +51,16 @@ async def test_jobs_that_never_wait_share_one_lane_with_turns_for_others() -> No
     assert seen == list(range(100))
     assert most == 1
     assert rounds > 20
+
+
+async def test_tenants_take_turns() -> None:
+    order: list[str] = []
+
+    async def run(tenant: str, _: object) -> None:
+        order.append(tenant)
+
+    loop = JobLoop(run, Turn(lambda: 0.0))
+    for tenant in "aaaabb":
+        loop.add(tenant, tenant)
+    await loop.join()
+    assert "".join(order) == "ababaa"
