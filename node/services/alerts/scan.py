@@ -72,11 +72,11 @@ class Scan:
         """Yields wherever other work may have a turn."""
         settings, table = self._host.settings, self._core.table
         rules, linger = settings.all(RULES), 3 * settings.get(WAIT) + 3
-        self._ended = {slot: known for slot, known in self._ended.items() if slot in table.mine}
         behind: dict[str, list[TaskLag]] = {}
-        for slot in list(table.mine):
-            ledger = self._core.replicator.ledgers.get(slot)
-            if ledger is None or not ledger.heads:
+        # Not `table.mine`: it lacks the slots whose tasks are all in the archive.
+        for slot, ledger in list(self._core.replicator.ledgers.items()):
+            if not ledger.heads or self._core.steward_of(slot) != self._core.me:
+                self._ended.pop(slot, None)
                 continue
             live = {key[1:]: table.tasks[key] for key in table.tasks.of_slot(slot)}
             for work in live.values():
