@@ -109,6 +109,8 @@ class Ledger:
             written.setdefault(segment, []).append((key, model.encode(fact)))
             self._add(segment, key, fact)
             changes.append((key, fact))
+            if isinstance(fact, model.Part) and len(fact.specs) == 1:
+                self._parts = {key: fact.specs}  # the answer to the submit reads it at once
         produced = [
             self._commit(author, segment, dict(portion))
             for segment, content in written.items()

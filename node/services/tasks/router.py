@@ -221,11 +221,10 @@ class TaskRouter:
             "tenant": tenant, "key": key, "durability": durability, "force": force,
             "origin": self.core.me, "roots": roots,
         }  # fmt: skip
-        submissions = msgspec.to_builtins(groups, builtin_types=(bytes,))
         if len(groups) == 1:
-            operation, arguments["submission"] = "submit", submissions[0]
+            operation, arguments["submission"] = "submit", groups[0]
         else:
-            operation, arguments["submissions"] = "submit_sinks", submissions
+            operation, arguments["submissions"] = "submit_sinks", groups
         reserved = await self._reserve(tenant, groups)
         try:
             answer = await self.ask_slot(groups[0].slot, operation, arguments, write=True)
@@ -234,11 +233,12 @@ class TaskRouter:
             raise
         if not answer["created"]:
             self._host.quotas.release(tenant, reserved)
+        told = zip(answer.get("tasks", [answer.get("task")]), specs, strict=False)
         return Submitted(
             ids=[task for group in groups for task in group.ids],
             created=answer["created"],
             durability=answer["level"],
-            tasks=[self._task(task) for task in answer.get("tasks", [answer.get("task")]) if task],
+            tasks=[self._task(task, checked.spec) for task, checked in told if task],
         )
 
     async def _reserve(self, tenant: str, groups: Sequence[user_facts.Submission]) -> int:
@@ -268,9 +268,9 @@ class TaskRouter:
                 await check(specs[0].tenant, datas)
         return datas
 
-    def _task(self, answer: Any) -> Task:
+    def _task(self, answer: Any, spec: TaskSpec | None = None) -> Task:
         task = msgspec.convert(answer, Task)
-        task.warnings += self.roots.warnings(msgspec.convert(task.spec, TaskSpec))
+        task.warnings += self.roots.warnings(spec or msgspec.convert(task.spec, TaskSpec))
         return task
 
     async def control(
