@@ -425,6 +425,10 @@ class Ledger:
             self._parts = {key: found}
         return found
 
+    def drop_decoded(self) -> None:
+        """The specs that were read last are not needed soon."""
+        self._parts = {}
+
     def claim(self) -> Token:
         """The largest claim to be this slot's steward. `(0, "", 0)` if there is none."""
         return self._index.claim

@@ -35,6 +35,8 @@ ADOPT_AT_ONCE = 10_000
 """Bulk tasks of new slots that are taken up between two ticks: about 40 ms. A node that took up a million at once would
 answer nothing for seconds, and lose its slots for that.
 """
+KEEP_DECODED = 64
+"""Waiting batches whose specs stay decoded. That saves a microsecond for each task, but doubles its memory."""
 SINGLE = 20
 """A batch or a live task costs about as much as so many bulk tasks."""
 
@@ -310,6 +312,8 @@ class Steward:
             group = BulkGroup(slot, name, entry.tenant, kind.priority, indices)
             self.table.bulk.setdefault((slot, name), []).append(group)
             self.table.backlog.push(group)
+        if len(self.table.bulk) > KEEP_DECODED:
+            ledger.drop_decoded()
 
     def _adopt_part(self, slot: int, name: str, start: int, kinds: dict[Kind, list[int]]) -> None:
         """Add the simple tasks of the part to `kinds`. The others become live tasks."""
