@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession
 
+from node.cli.app import run
 from node.client.client import Client
 from node.services.page.routes import FILES, POLICY
 from tests.node.running import RunningNode, over, ready
@@ -157,6 +158,20 @@ async def test_a_new_task(node: RunningNode, tab: Tab) -> None:
     async with Client([node.url]) as client:
         made = [await over(client, name) for name in ("by-form", "by-text")]
     assert [task.run and task.run.records.written for task in made] == [2, 2]
+
+
+@BROWSER
+async def test_a_tenant_gets_no_refusal(node: RunningNode, tab: Tab) -> None:
+    assert await asyncio.to_thread(run, ["tenant", "create", "north", "--url", node.url]) == 0
+    async with Client([node.url]) as client:
+        token = await client.create_access_token("north", role="viewer", tenant="north")
+    async with Client([node.url], token.token) as north:
+        code = (await north.session_code()).code
+    await tab.do("Page.navigate", url="about:blank")
+    await tab.do("Page.navigate", url=f"{node.url}/#code={code}")
+    await tab.sees("There are no tasks yet")
+    await tab.click("Alerts")
+    await tab.sees("No alert is open")
 
 
 @BROWSER

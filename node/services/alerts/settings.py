@@ -106,7 +106,9 @@ RULES: Setting[Rule | None] = Setting(
 )
 WAIT = Setting("alerts.wait", Seconds, 30.0, "How long a new alert waits for more tasks with its cause.")
 INTERVAL = Setting("alerts.interval", Seconds, 300.0, "The least time until a message tells of more tasks.")
-REPEAT = Setting("alerts.repeat", Seconds, 14_400.0, "How often an open alert is sent again; 0 for never.")
+REPEAT = Setting(
+    "alerts.repeat", Seconds, 14_400.0, "How often an open alert is sent again; 0 for once a week."
+)
 RESOLVE_AFTER = Setting(
     "alerts.resolve_after", Seconds, 60.0, "How long the cause must be gone before an alert is resolved."
 )

@@ -75,7 +75,7 @@ const past = (ended, forecast) => {
 };
 
 const expected = ({ records, seconds, ends_in: end, learning }) => {
-  const band = (of, text) => of && [text(of.expected), h('p.quiet', null, `${text(of.low)} to ${text(of.high)}`)];
+  const band = (of, text) => of && [text(of.expected), text(of.low) !== text(of.high) && h('p.quiet', null, `${text(of.low)} to ${text(of.high)}`)];
   return [
     facts([['expected records', band(records, number)], ['expected duration', band(seconds, duration)], ['expected end in', band(end, duration)]]),
     learning && h('p.quiet', null, 'Still learning: unusual runs are marked after 14 runs.'),
