@@ -646,6 +646,13 @@ class ErrorEntry(msgspec.Struct, kw_only=True):
     retry_at: str | None = None
 
 
+class LogEntry(msgspec.Struct):
+    """Something that has happened to a task."""
+
+    at: str
+    text: str
+
+
 class FailureGroup(msgspec.Struct, kw_only=True):
     """Tasks that failed for one cause. `cause`: with "…" where their errors differ. `tasks`: id -> name."""
 

@@ -6,7 +6,7 @@ import msgspec
 
 from node.client.alerts import AlertStatus
 from node.client.client import Client
-from node.schema import Diagnosis, Failures, Run, Tenant
+from node.schema import Diagnosis, Failures, LogEntry, Tenant
 
 
 async def _why(client: Client, ref: str) -> list[str]:
@@ -20,16 +20,8 @@ async def _errors(client: Client, ref: str) -> list[str]:
 async def _log(client: Client, ref: str) -> list[str]:
     """What happened to the task, the newest first."""
     lines = [f"{error.at}  {error.step} {error.shard}: {error.reason}" for error in await client.errors(ref)]
-    for run in await client.runs(ref):
-        if run.started_at:
-            lines.append(f"{run.started_at}  run {run.id} began")
-        if run.finished_at:
-            lines.append(f"{run.finished_at}  run {run.id} ended: {_outcome(run)}")
-    return sorted(lines, reverse=True)
-
-
-def _outcome(run: Run) -> str:
-    return ", ".join(filter(None, [run.state, f"{run.records.written:,} records", run.error]))
+    entries = await client.request("GET", f"/v1/tasks/{ref}/log", list[LogEntry])
+    return sorted([*lines, *(f"{entry.at}  {entry.text}" for entry in entries)], reverse=True)
 
 
 async def _spec(client: Client, ref: str) -> list[str]:

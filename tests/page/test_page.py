@@ -118,6 +118,7 @@ async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(
         ("", "Last run"),
         ("runs", "Took"),
         ("shards", "Attempt"),
+        ("log", "ended: partial"),
         ("definition", "bad.jsonl"),
     ):
         await tab.evaluate(f"location.hash = '#/tasks/aside/{part}'")

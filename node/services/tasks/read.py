@@ -17,6 +17,7 @@ from node.problems import refuse
 from node.runtime.compaction import Compactor
 from node.schema import ErrorEntry, Task, Why
 from node.services.tasks.order import ordered
+from node.services.tasks.timeline import timeline
 from sharding.ids import TaskId, parse
 from sharding.slots import shown
 from state.entries import Batch
@@ -74,6 +75,9 @@ class TaskReads:
 
     async def coverage(self, arguments: dict[str, Any]) -> Any:
         return plain(self.reader(arguments["id"]).coverage())
+
+    async def log(self, arguments: dict[str, Any]) -> Any:
+        return plain(timeline(self.reader(arguments["id"])))
 
     async def errors(self, arguments: dict[str, Any]) -> Any:
         return plain(self.reader(arguments["id"]).errors())

@@ -18,7 +18,19 @@ from node.core import user_facts
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer, Operation, Routes, at_once
 from node.runtime.quotas import over_quota
-from node.schema import TERMINAL, Coverage, ErrorEntry, Page, ProblemItem, Run, Shard, Task, TaskSpec, Why
+from node.schema import (
+    TERMINAL,
+    Coverage,
+    ErrorEntry,
+    LogEntry,
+    Page,
+    ProblemItem,
+    Run,
+    Shard,
+    Task,
+    TaskSpec,
+    Why,
+)
 from node.service import Host
 from node.services.tasks.control import Controls
 from node.services.tasks.export import Exporter, exported
@@ -92,6 +104,7 @@ class TaskRouter:
             "runs": reads.runs,
             "shards": reads.shards,
             "coverage": reads.coverage,
+            "task-log": reads.log,
             "errors": reads.errors,
             "letters": reads.letters,
             "needs": reads.needs,
@@ -334,6 +347,9 @@ class TaskRouter:
 
     async def coverage(self, ref: str, *, tenant: str | None) -> Coverage:
         return msgspec.convert(await self._ask(ref, tenant, "coverage"), Coverage)
+
+    async def log(self, ref: str, *, tenant: str | None) -> list[LogEntry]:
+        return msgspec.convert(await self._ask(ref, tenant, "task-log"), list[LogEntry])
 
     async def errors(self, ref: str, *, tenant: str | None) -> list[ErrorEntry]:
         return msgspec.convert(await self._ask(ref, tenant, "errors"), list[ErrorEntry])

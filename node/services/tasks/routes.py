@@ -53,6 +53,7 @@ from node.schema import (
     DeadLetterPage,
     ErrorEntry,
     Failures,
+    LogEntry,
     NewTask,
     Run,
     Shard,
@@ -431,6 +432,13 @@ async def coverage(request: web.Request) -> web.StreamResponse:
     return json_answer(await part(request, TaskRouter).coverage(ref_of(request), tenant=tenant_of(request)))
 
 
+async def task_log(request: web.Request) -> web.StreamResponse:
+    check_parameters(request, "tenant")
+    return list_answer(
+        request, await part(request, TaskRouter).log(ref_of(request), tenant=tenant_of(request))
+    )
+
+
 async def errors(request: web.Request) -> web.StreamResponse:
     check_parameters(request, "tenant")
     return list_answer(
@@ -502,6 +510,7 @@ DETAILS_ROUTES = (
         "shards", shards, "The shards of a run.", list[Shard], Parameter("run", "The run; absent: the last.")
     ),
     _route("coverage", coverage, "What is collected, what is missing, what twice.", Coverage, lines=False),
+    _route("log", task_log, "Its last changes, runs and handovers, the newest first.", list[LogEntry]),
     _route("errors", errors, "Failures of its shards, and its dead letters in groups.", list[ErrorEntry]),
     _route("dead-letters", dead_letters, "Records that were set aside.", DeadLetterPage, *PAGING),
     _route("why", why, "Why it does, or does not, progress.", Why, lines=False),

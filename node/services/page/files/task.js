@@ -159,6 +159,9 @@ const shards = async (about, names) => {
     })), 'It has no shards yet.'));
 };
 
+const log = async (about) => card(null, table([['When', 'number'], ['What happened']],
+  (await get(taskPath(about.id, 'log'))).map(({ at, text }) => ({ key: at, cells: [when(at), text] }))));
+
 const position = (value) => (value === null ? '–' : typeof value === 'string' ? value : JSON.stringify(value));
 
 const definition = (about) => card(null, about.warnings.map((warning) => h('p.notice', null, warning)),
@@ -167,5 +170,5 @@ const definition = (about) => card(null, about.warnings.map((warning) => h('p.no
 
 const PARTS = [
   ['', 'Summary', summary], ['errors', 'Errors', errors], ['runs', 'Runs', runs], ['shards', 'Shards', shards],
-  ['definition', 'Definition', definition],
+  ['log', 'Log', log], ['definition', 'Definition', definition],
 ];
