@@ -40,6 +40,7 @@ class Meta(msgspec.Struct, frozen=True):
     protocol, oldest: the newest and the oldest protocol that it speaks (`gossip.versions`).
     weight: share of the slots, relative to 1.0. A drained node has 0 and owns none.
     ready: whether the node may own slots. reason: why it is not ready, in a few words.
+    roles: what the node does; empty if it does everything.
     machine: nodes with the same value share a file system.
     plugins: hash of the plugin list.
     http, join: advertised addresses, "host:port".

@@ -63,6 +63,7 @@ TERMINAL = frozenset({"succeeded", "partial", "failed", "cancelled"})
 SHARD_STATES = ("pending", "leased", "running", "succeeded", "failed", "cancelled")
 
 
+NODE_ROLES = ("api", "collect", "store")
 Role = Literal["viewer", "operator", "admin"]
 ROLES: tuple[Role, ...] = ("viewer", "operator", "admin")
 """Each may do what those before it may."""
@@ -398,6 +399,9 @@ class SubmitPlan(msgspec.Struct, kw_only=True):
     since: Any = None
     sinks: list[str] = []
     warnings: list[str] = []
+    anew: Annotated[bool, Meta(description="With the changes, the task would lose cursor and coverage.")] = (
+        False
+    )
 
 
 class Shard(msgspec.Struct, kw_only=True):
@@ -554,6 +558,7 @@ class Node(msgspec.Struct, kw_only=True):
     reason: str | None = None
     draining: bool = False
     drain: Drain | None = None
+    roles: list[str] = []
 
 
 class Concern(msgspec.Struct, kw_only=True):

@@ -161,7 +161,7 @@ def is_mark(text: str) -> bool:
 
 def plain(cursor: Any) -> Any:
     """A cursor as the source writes the value."""
-    return cursor["text"] if isinstance(cursor, dict) else cursor
+    return cursor["text"] if isinstance(cursor, dict) and cursor.keys() == {"text"} else cursor
 
 
 def canonical(value: Any) -> Any:

@@ -54,6 +54,9 @@ class Desired(msgspec.Struct, frozen=True, kw_only=True):
     rescheduled_ms: int = 0
     """Since when the schedule is valid, if a replacement of the spec changed it."""
     requests: tuple[Request, ...] = ()
+    cursor: Any = None
+    cursor_revision: int = 0
+    """When the user set `cursor`. The cursors and notes of runs from before that revision no longer count."""
 
     def cancelled(self, request: Request) -> bool:
         return request.revision <= self.cancelled_at
@@ -131,6 +134,9 @@ def _apply_wish(state: dict[str, Any], requests: dict[str, Request], wish: Wish)
         case "replace":
             state["spec"], state["spec_revision"] = arguments["spec"], wish.revision
             state["generation"] += arguments.get("generation") or 0
+            if "cursor" in arguments or arguments.get("generation"):
+                state["cursor"] = arguments.get("cursor")
+                state["cursor_revision"] = wish.revision if "cursor" in arguments else 0
             if arguments.get("rescheduled"):
                 state["rescheduled_ms"] = wish.at_ms
             state.update(priority=None, limits=None, retry=None)
@@ -234,13 +240,13 @@ def first_request(batch: Batch) -> Request:
     return Request(FIRST_RUN, 0, batch.created_ms, "run")
 
 
-def notes(task: TaskFacts, generation: int) -> dict[str, Any]:
-    """What the plans of all published runs of this generation have noted. The latest run counts."""
+def notes(task: TaskFacts, generation: int, revision: int = 0) -> dict[str, Any]:
+    """What the plans of all published runs of this generation have noted since a revision. The latest counts."""
     found: dict[str, Any] = {}
     for _, run in sorted(task.runs.items()):
         fact, plan = run_fact(run.facts), plan_of(run)
         if fact is not None and plan is not None and fact.generation == generation and fact.published:
-            found.update(plan.notes)
+            found.update(plan.notes if fact.revision >= revision else {})
     return found
 
 

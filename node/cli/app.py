@@ -54,6 +54,10 @@ GROUPS = {
         "Make the key of the backup, see how far it is, and try it.",
         {"key": "backup:key", "status": "backup:status", "drill": "backup:drill"},
     ),
+    "state": (
+        "Show and change what a task remembers between its runs.",
+        {"get": "state:get", "set": "state:set_cursor", "reset": "state:reset"},
+    ),
     "config": (
         "Show and change the settings of the whole mesh.",
         {

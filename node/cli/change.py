@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from cyclopts import Parameter
 
-from node.cli.failures import OK, USAGE, Failure, clean, refusal
+from node.cli.control import Yes, confirm
+from node.cli.failures import OK, USAGE, Failure, clean, refusal, refusal_code
 from node.cli.plan import change_lines
 from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, exit_code
 from node.cli.spec_files import read_specs
@@ -57,12 +58,15 @@ def set_fields(
 
 
 def apply(
-    *files: Annotated[str, Parameter(name="file", allow_leading_hyphen=True)], endpoint: Endpoint = DEFAULT
+    *files: Annotated[str, Parameter(name="file", allow_leading_hyphen=True)],
+    yes: Yes = False,
+    endpoint: Endpoint = DEFAULT,
 ) -> int:
     """Make tasks equal to their files: submit new tasks, and change those that exist.
 
-    A changed task keeps its cursor and what it has collected, unless you change what it collects. It takes the
-    changes over with its next run; `collect run` starts one. For example:
+    A changed task keeps its cursor and what it has collected, unless you change what it collects; then you are
+    asked first. It takes the changes over with its next run; `collect run` starts one.
+    For example:
 
         collect apply weather.toml
 
@@ -76,6 +80,9 @@ def apply(
         if not isinstance(spec.get("name"), str):
             raise Failure(f"{label}: the task has no name, so it cannot be found again; add one", USAGE)
     tasks = [task for label, spec in specs for task in tasks_of(label, spec)]
+    if not yes and (losses := call(endpoint, lambda client: _losses(client, tasks))):
+        print("\n".join(losses))
+        confirm("forget cursor and coverage, and let the next run replace all that was collected?")
 
     async def work(client: "Client") -> list[Failure]:
         refused = await _apply(client, tasks)
@@ -97,6 +104,23 @@ def tasks_of(label: str, spec: dict[str, Any]) -> list[tuple[str, dict[str, Any]
     except InvalidSpec as error:
         raise refusal(label, invalid(error.items).problem) from None
     return [(f"{label}: {task['name']}" if "sinks" in spec else label, task) for task in tasks]
+
+
+async def _losses(client: "Client", specs: list[tuple[str, dict[str, Any]]]) -> list[str]:
+    """The changes of the tasks that would lose a cursor or a coverage."""
+    from node.client.client import ProblemError
+
+    lines = []
+    for _, spec in specs:
+        try:
+            task = await known(client, spec)
+            if task and task.spec.get("mode", "full") != "full" and await client.runs(task.id):
+                (plan,) = await client.plan(spec)
+                lines += [f"{task.name}: {line}" for line in change_lines(plan.changes) if plan.anew]
+        except ProblemError as error:
+            if refusal_code(error.problem) != USAGE:  # the mistakes of a file are told when it is applied
+                raise
+    return lines
 
 
 async def _tell_left(client: "Client", label: str, spec: dict[str, Any]) -> None:

@@ -16,7 +16,7 @@ from cyclopts import Parameter
 from node.cli.failures import FAILED, OK, USAGE, Failure, problem_text, refusal_code
 from node.cli.look import Ending, emit_tasks, task_line
 from node.cli.output import Format, table
-from node.cli.session import DEFAULT, Endpoint, Flag, Ids, Many, Output, Tenant, call, exit_code
+from node.cli.session import DEFAULT, Endpoint, Flag, Ids, Many, Output, call, exit_code
 from node.schema import Task
 from node.spec.units import duration
 from state.portions import in_portions
@@ -171,8 +171,7 @@ def retry(
 
 def delete(
     *ids: Ids,
-    tenant: Tenant = None,
-    yes: Yes = False,
+    selection: Selection = NOTHING,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
 ) -> int:
@@ -181,12 +180,11 @@ def delete(
     A running task is cancelled first. For example:
 
         collect delete weather
+        collect delete --name 'test-*' --state failed
     """
-    if not ids:
-        raise Failure("name at least one task, such as: collect delete weather", USAGE)
-    if not yes:
+    if ids and not selection.yes:
         confirm(f"delete {', '.join(ids)}?")
-    return _each(ids, Request("delete", {}, tenant, output, endpoint))
+    return _act(ids, selection, Request("delete", {}, selection.tenant, output, endpoint))
 
 
 def _act(ids: tuple[str, ...], selection: Selection, request: Request) -> int:

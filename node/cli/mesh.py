@@ -12,7 +12,7 @@ from node.cli.contexts import Target, current, every, target
 from node.cli.failures import OK, clean
 from node.cli.output import colourful, emit, facts, table
 from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, call
-from node.schema import Cluster, Node
+from node.schema import NODE_ROLES, Cluster, Node
 
 
 def cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
@@ -88,6 +88,7 @@ def node_row(node: Node) -> dict[str, Any]:
         "queued": int(load["queued"]) if "queued" in load else None,
         "http": node.addresses.get("http"),
         "note": note(node),
+        "roles": ",".join(node.roles) if 0 < len(node.roles) < len(NODE_ROLES) else None,
     }
 
 

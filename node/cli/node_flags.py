@@ -27,6 +27,7 @@ HELP = {
     "mesh.seeds": ("HOST[:PORT]", "address of a node to contact first; repeat it for several"),
     "mesh.key_file": ("FILE", "file with the key of the mesh"),
     "node.region": ("NAME", "region of this node; copies of a task stay in its region (default: local)"),
+    "node.roles": ("LIST", "what this node does (default: api,collect,store)"),
     "node.zone": ("NAME", "zone of this node; copies of a task are spread over zones"),
     "gossip.profile": ("NAME", "timing of failure detection: local, lan or wan (default: lan)"),
 }

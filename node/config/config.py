@@ -18,6 +18,7 @@ from node.config import values as v
 from node.config.sources import ConfigError, ConfigItem, Entry, current_folder, gather, is_there
 from node.config.stores import STORE_KEYS, StoreConfig, stores_of
 from node.config.values import Address
+from node.schema import NODE_ROLES
 
 __all__ = ["Address", "Config", "ConfigError", "ConfigItem", "example_text", "load"]
 
@@ -30,6 +31,7 @@ KEYS: dict[str, v.Parser] = {
     "node.zone": v.text(r"[A-Za-z0-9._-]{0,32}", "at most 32 letters, digits or . _ -"),
     "node.weight": v.number(0.01, 100),
     "node.labels": v.labels,
+    "node.roles": v.some_of(*NODE_ROLES),
     "http.bind": v.address("127.0.0.1"),
     "http.advertise": v.reachable(65535),
     "http.token_file": v.existing_file,
@@ -81,6 +83,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     zone: str = ""
     weight: float = 1.0
     labels: dict[str, str] = {}
+    roles: tuple[str, ...] = NODE_ROLES
 
 
 class HttpConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -26,6 +26,7 @@ FLAGS = {
     "mesh.key_file": "--key-file",
     "node.region": "--region",
     "node.zone": "--zone",
+    "node.roles": "--roles",
     "gossip.profile": "--profile",
 }
 """The keys that a flag of `collect-node` can set."""

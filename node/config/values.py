@@ -138,6 +138,16 @@ def choice(*allowed: str) -> Parser:
     return parse
 
 
+def some_of(*allowed: str) -> Parser:
+    def parse(raw: Any, base: Path) -> tuple[str, ...]:
+        chosen = set(texts(raw, base))
+        if not chosen or not chosen.issubset(allowed):
+            raise ValueError("a list with one or more of " + ", ".join(f'"{name}"' for name in allowed))
+        return tuple(sorted(chosen))
+
+    return parse
+
+
 def integer(low: int, high: int) -> Parser:
     def parse(raw: Any, _base: Path) -> int:
         value = int(raw) if isinstance(raw, str) and re.fullmatch(r"-?[0-9]{1,12}", raw) else raw

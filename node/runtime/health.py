@@ -29,6 +29,7 @@ from node.execution.secrets import Secrets
 from node.files import DataDirectory
 from node.problems import refuse
 from node.runtime.driver import CoreDriver
+from node.schema import NODE_ROLES
 from node.security.keys import BadKey, raise_boot
 from node.spec.model import SpecContext
 from plugins.registry import Registry
@@ -170,6 +171,7 @@ class NodeHealth:
             http=self._url,
             version=self._version,
             paused=self._core.executor.paused,
+            collects="collect" in node.roles,
             region=node.region,
             zone=node.zone,
             holds=sorted(
@@ -215,10 +217,11 @@ class NodeHealth:
             name=node.name,
             region=node.region,
             zone=node.zone,
-            weight=0.0 if self._core.copies.draining else node.weight,
+            weight=0.0 if self._core.copies.draining or "store" not in node.roles else node.weight,
+            roles=() if node.roles == NODE_ROLES else node.roles,
             version=self._version,
             ready=self.able,
-            http=self._url,
+            http=self._url if "api" in node.roles else "",
             reason=self._why_not().encode()[:REASON_BYTES].decode(errors="ignore"),
             protocol=self._core.config.protocol,
             oldest=OLDEST,

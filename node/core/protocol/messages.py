@@ -55,6 +55,7 @@ class NodeFacts(Message, frozen=True, array_like=True, tag="Facts"):
     zone: str = ""
     holds: list[Annotated[str, msgspec.Meta(pattern=REGION.pattern)]] = []
     bindings: dict[str, tuple[str, ...]] = {}
+    collects: bool = True
 
 
 class Lease(Message, frozen=True, array_like=True):

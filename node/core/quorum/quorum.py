@@ -319,7 +319,10 @@ class Leases:
 
     def _ask_for_maps(self) -> None:
         self.maps.number += 1
-        for node in self.maps.missing():
+        asked = set(self.maps.missing())
+        if not self.maps.settled:  # a node without slots may have founded the mesh, and voted so far
+            asked.update(node for node in self.live - {self.me} if not self._present[node].weight)
+        for node in sorted(asked):
             self._answers.append(Send(node, self._own_maps(self.maps.number, asks=True)))
 
     def _own_maps(self, number: int, *, asks: bool, promises: bool = False) -> messages.LeaseMaps:

@@ -34,6 +34,8 @@ def refusals(
     paused because it is drained.
     """
     reasons = []
+    if not facts.collects:
+        reasons.append("does not have the role collect")
     if facts.paused:
         remedy = f"`collect drain {facts.name} --cancel` undoes that"
         reasons.append(f"is drained ({remedy})" if drained else "is paused")

@@ -81,7 +81,11 @@ def _continued(work: LiveTask, run: LiveRun) -> str:
     fact = merge.run_fact(work.facts.runs[last].facts) if last else None
     if fact is None or fact.published or fact.generation != run.generation:
         return ""
-    return last if fact.state in ("failed", "cancelled") else ""
+    return (
+        last
+        if fact.state in ("failed", "cancelled") and fact.revision >= work.desired.cursor_revision
+        else ""
+    )
 
 
 def _replays(work: LiveTask) -> set[str]:
@@ -98,6 +102,8 @@ def _overtaken(work: LiveTask, run: LiveRun) -> bool:
     facts = {known: fact for known, of in work.facts.runs.items() if (fact := merge.run_fact(of.facts))}
     if (failed := facts.get(name)) is None:
         return False
+    if failed.revision < work.desired.cursor_revision:
+        return True
     replays = _replays(work)
     later = [
         known
@@ -140,10 +146,14 @@ def _retry_of(table: SchedulerState, work: LiveTask, run: LiveRun, origin: str) 
 def cursor_of(work: LiveTask, generation: int) -> object:
     """The highest cursor that a run of this generation has left; without a field, the last one."""
     by_field = work.effective.spec.incremental is not None
-    cursor: object = None
+    cursor: object = work.desired.cursor if generation == work.desired.generation else None
     for name in sorted(work.facts.runs):
         fact = merge.run_fact(work.facts.runs[name].facts)
-        if fact is not None and fact.generation == generation:
+        if (
+            fact is not None
+            and fact.generation == generation
+            and fact.revision >= work.desired.cursor_revision
+        ):
             last = cursor if fact.cursor is None else fact.cursor
             cursor = ordering.highest(cursor, fact.cursor) if by_field else last
     return cursor
@@ -191,7 +201,9 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int) -> Job
         pause=work.pauses,
         high=shard.high,
         least=run.least if run.solo else 0,
-        notes=merge.notes(work.facts, run.generation) if _plans_more(run, shard) else {},
+        notes=merge.notes(work.facts, run.generation, work.desired.cursor_revision)
+        if _plans_more(run, shard)
+        else {},
     )
 
 

@@ -15,7 +15,7 @@ from gossip.member import State
 from node.clock import wall_ms
 from node.core.task_view import instant
 from node.problems import refuse
-from node.schema import MOST_BEHIND, Cluster, Drain, MeshOverview, Node, TaskLag
+from node.schema import MOST_BEHIND, NODE_ROLES, Cluster, Drain, MeshOverview, Node, TaskLag
 from node.service import Host
 from node.services.cluster.health import HealthReport, sentence
 from node.services.cluster.warnings import told
@@ -167,7 +167,10 @@ class Overview:
             ready=member.meta.ready,
             paused=facts.paused if facts else False,
             reason=member.meta.reason or None,
-            draining=member.meta.weight == 0,
+            draining=member.meta.weight == 0
+            if "store" in (member.meta.roles or NODE_ROLES)
+            else bool(answer and answer.get("drain")),
+            roles=list(member.meta.roles or NODE_ROLES),
             drain=msgspec.convert(answer["drain"], Drain) if answer and answer.get("drain") else None,
         )
 

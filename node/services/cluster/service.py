@@ -3,12 +3,17 @@
 import asyncio
 from collections.abc import Iterable
 
+from aiohttp import web
+
+from node.problems import refuse
 from node.service import Host, Metric, Service
 from node.services.cluster import routes
 from node.services.cluster.metrics import metrics_of
 from node.services.cluster.nodes import Nodes
 from node.services.cluster.overview import HISTORY_STEP
 from node.services.cluster.tenant_view import TenantView
+
+PROBES = ("/healthz", "/readyz", "/metrics")
 
 
 class Cluster(Service):
@@ -20,6 +25,12 @@ class Cluster(Service):
         self._tenants = TenantView(host, self._nodes.overview)
         self.parts = (self._nodes, self._tenants, host.health, host.registry)
         self.calls = {**self._nodes.operations(), "tenant-status": self._tenants.status}
+        if "api" not in host.config.node.roles:
+            self.guards = (*self.guards, self._only_probes)
+
+    async def _only_probes(self, request: web.Request) -> None:
+        if request.path not in PROBES:
+            raise refuse(503, "no-api", "this node does not have the role api; ask a node that has it")
 
     async def metrics(self) -> Iterable[Metric]:
         return metrics_of(self.host)

@@ -25,4 +25,5 @@ class Resources(Service):
     def _limit_node(self) -> None:
         core, settings = self.host.core, self.host.settings
         most = settings.get(NODE_CONCURRENCY, self.host.config.node.name) or settings.get(CONCURRENCY)
-        core.executor.concurrency = min(most or core.config.concurrency, core.config.concurrency)
+        own = core.config.concurrency if "collect" in self.host.config.node.roles else 0
+        core.executor.concurrency = min(most or own, own)

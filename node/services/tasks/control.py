@@ -10,6 +10,7 @@ from node.core.task_view import TaskReader
 from node.core.user_facts import FactOf
 from node.problems import refuse
 from node.schema import TERMINAL, DeadLetterItem, PluginTable, TaskSpec
+from node.services.tasks.cursors import state_change
 from node.services.tasks.read import TaskReads, plain
 from node.services.tasks.write import TaskWrites, run_name
 from node.spec import credentials
@@ -40,6 +41,7 @@ class Controls:
         reader = self.reads.known(arguments["id"])
         action, details = arguments["action"], dict(arguments["arguments"])
         kinds = {
+            "state": ("replace",),
             "patch": ("priority", "limits", "retry-policy"),
             "retry": ("retry", "letters", "retry-policy"),
         }
@@ -58,7 +60,9 @@ class Controls:
             if action == "delete":
                 return plain(before)
         told = TaskReader(self.core, reader.id, wall_ms()).task()
-        if any(isinstance(fact, Wish) and fact.arguments.get("generation") for _, _, fact in facts):
+        if action == "replace" and any(
+            isinstance(fact, Wish) and fact.arguments.get("generation") for _, _, fact in facts
+        ):
             told.warnings.append(ANEW)
         if action == "replace":
             told.warnings += credentials.warnings(decode_spec(details["spec"]))
@@ -106,6 +110,8 @@ class Controls:
             fresh = int(identity(spec, self.registry) != identity(before, self.registry))
             timed = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
             return [wish("replace", {"spec": details["spec"], "generation": fresh, "rescheduled": timed})]
+        if action == "state":
+            return [wish("replace", state_change(reader, details, self.registry))]
         if action == "retry":
             return self._retry(reader, details, wish, arguments["key"])
         raise refuse(400, "action", f"unknown action {action!r}")

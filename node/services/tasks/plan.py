@@ -68,6 +68,7 @@ class SubmitPlans:
             found.does = "refuse"
             if identity(before, self._host.registry) != identity(spec, self._host.registry):
                 found.warnings.append(ANEW)
+                found.anew = True
         else:
             found.does = "nothing" if goes_on(spec, known.state, force=force) else "run"
 

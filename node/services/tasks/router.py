@@ -302,6 +302,7 @@ class TaskRouter:
                  list, edited or not), codes, ids, or dead_letters = True for all
         patch    priority, limits, retry
         replace  spec (canonical bytes)
+        state    cursor (JSON bytes); without it the task begins anew
 
         Answers the task as it is then; for delete, as it was.
         """

@@ -6,6 +6,7 @@ Control of tasks: one, all that match a filter, all of a tenant; change, replace
 """
 
 import contextlib
+import dataclasses
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from typing import Annotated, Any, Literal
 
@@ -68,6 +69,7 @@ from node.services.tasks.failures import FailureReport
 from node.services.tasks.order import ORDERS, VALUES
 from node.services.tasks.plan import SubmitPlans
 from node.services.tasks.router import Query, TaskRouter
+from node.spec.model import Section
 from node.spec.problems import InvalidSpec
 
 
@@ -297,6 +299,22 @@ async def delete(request: web.Request) -> web.Response:
     return await _control(request, "delete", {})
 
 
+class StateBody(Section):
+    """`cursor`: a value of the incremental field, or a position of the source."""
+
+    cursor: Any
+
+
+async def set_state(request: web.Request) -> web.Response:
+    check_parameters(request, "tenant")
+    body, _ = await read_table(request, StateBody)
+    return await _control(request, "state", {"cursor": ENCODER.encode(body.cursor)})
+
+
+async def reset_state(request: web.Request) -> web.Response:
+    return await _control(request, "state", {})
+
+
 async def _control(request: web.Request, action: str, arguments: dict[str, Any]) -> web.Response:
     check_parameters(request, "tenant")
     key = idempotency_key(request)
@@ -370,7 +388,7 @@ def _act_route(
             answers={200: answer},
             problems=(404, 409, 412, 422, 503, 507),
         )
-        for action in ACTIONS
+        for action in ((*ACTIONS, "delete") if handler is act_many else ACTIONS)
     ]
 
 
@@ -392,7 +410,16 @@ def _change_route(method: str, handler: Any, about: str, body: Any) -> Route:
     )
 
 
+def _state_route(method: str, handler: Any, about: str, body: Any) -> Route:
+    route = _change_route(method, handler, about, body)
+    return dataclasses.replace(route, path=f"{route.path}/state", name=handler.__name__, media=(JSON,))
+
+
 CONTROL_ROUTES = (
+    _state_route("PUT", set_state, "Move the cursor. The next run goes on from there.", StateBody),
+    _state_route(
+        "DELETE", reset_state, "Forget cursor and coverage. The next run replaces the result.", None
+    ),
     *_act_route("/v1/tasks/{id}/{action}", act, "task", "{action} one task.", Task, TENANT, IF_MATCH),
     *_act_route(
         "/v1/tasks:{action}",

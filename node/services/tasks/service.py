@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from node.config.setting import Setting
-from node.problems import refuse
+from node.problems import Refused, problem
 from node.schema import Retry
 from node.service import Host, Metric, Service
 from node.services.tasks import bulk_routes, histories, routes
@@ -46,7 +46,9 @@ class Tasks(Service):
     async def _check_open(self, _tenant: str, _specs: Sequence[bytes]) -> None:
         if reason := self.host.settings.get(REFUSE):
             remedy = f"an admin ends that with `collect config unset {REFUSE.key}`"
-            raise refuse(409, "closed", f"the mesh takes no new tasks: {reason}; {remedy}")
+            raise Refused(
+                problem(409, "closed", f"the mesh takes no new tasks: {reason}; {remedy}"), retry_after=10
+            )
 
     async def run(self) -> None:
         await self._router.nearest.run()

@@ -20,6 +20,7 @@ from tests.node.running import RunningNode
 
 NEVER = {
     ("create_tasks", 422): "it is what a line of the answer says",
+    ("reset_state", 413): "only a retry carries dead letters",
     ("delete_task", 413): "only a retry carries dead letters",
 }
 """What the walk over the source cannot tell."""

@@ -1,0 +1,101 @@
+"""The commands for what a task remembers between its runs: `collect state`."""
+
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from node.cli.control import Yes, confirm
+from node.cli.failures import OK, USAGE, Failure
+from node.cli.output import emit
+from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call
+from node.client.tokens import folder
+from node.schema import Coverage, Task
+
+
+def get(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> int:
+    """Print the state of a task as JSON: its cursor, and the ranges that it has collected.
+
+    For example:
+
+        collect state get orders > orders.json
+    """
+    emit(call(endpoint, lambda client: client.coverage(ref, tenant=tenant)), [], "json")
+    return OK
+
+
+def set_cursor(
+    ref: Ref,
+    cursor: str | None = None,
+    /,
+    *,
+    file: Path | None = None,
+    tenant: Tenant = None,
+    yes: Yes = False,
+    endpoint: Endpoint = DEFAULT,
+) -> int:
+    """Move the cursor of an incremental task. Its next run goes on from there.
+
+    Published records stay. If you move the cursor back, a sink without a key gets records twice. For example:
+
+        collect state set orders 2024-03-01T00:00:00Z
+        collect state set orders --file orders.json
+
+    Args:
+        cursor: A value of the incremental field, or the position of the source as JSON.
+        file: Take the cursor from this output of `collect state get`.
+    """
+    if (cursor is None) == (file is None):
+        raise Failure("give either a cursor or --file, such as: collect state set orders 2024-03-01", USAGE)
+    value = _read(file) if file else _value(cursor or "")
+    before = call(endpoint, lambda client: client.coverage(ref, tenant=tenant))
+    if not yes:
+        confirm(f"move the cursor of {ref} from {before.cursor!r} to {value!r}?")
+    _change(endpoint, before, "PUT", msgspec.json.encode({"cursor": value}))
+    print(f"{ref}: cursor: {before.cursor!r} -> {value!r}")
+    return OK
+
+
+def reset(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoint: Endpoint = DEFAULT) -> int:
+    """Make a task forget its cursor and its ranges. Its next run collects everything, and replaces the result.
+
+    For example:
+
+        collect state reset orders
+    """
+    before = call(endpoint, lambda client: client.coverage(ref, tenant=tenant))
+    if not yes:
+        confirm(f"let the next run of {ref} begin anew, and replace all that it has collected?")
+    _change(endpoint, before, "DELETE", b"")
+    print(f"{ref}: the next run begins anew; `collect run {ref}` starts it now")
+    return OK
+
+
+def _change(endpoint: Endpoint, before: Coverage, method: str, body: bytes) -> None:
+    """Keeps a copy of the state first."""
+    copy = folder() / f"{Path(before.task).name}-{time.time_ns()}.json"
+    try:
+        copy.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        copy.write_bytes(msgspec.json.encode(before))
+    except OSError as error:
+        raise Failure(
+            f"cannot keep a copy of the state: {error}; set XDG_STATE_HOME to another folder"
+        ) from None
+    call(endpoint, lambda client: client.request(method, f"/v1/tasks/{before.task}/state", Task, body=body))
+    print(f"the state before is in {copy}", file=sys.stderr)
+
+
+def _value(text: str) -> Any:
+    try:
+        return msgspec.json.decode(text)
+    except msgspec.DecodeError:
+        return text
+
+
+def _read(file: Path) -> Any:
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=Coverage).cursor
+    except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
+        raise Failure(f"{file} is no output of `collect state get`: {error}", USAGE) from None

@@ -1,0 +1,51 @@
+"""Checks a cursor that a user gives to a task."""
+
+from typing import Any
+
+import msgspec
+
+from node.core.scheduling.run_start import cursor_of
+from node.core.task_view import TaskReader
+from node.problems import refuse
+from node.schema import TERMINAL
+from plugins import ordering
+from plugins.registry import Registry
+
+MAX_BYTES = 256 << 10
+
+
+def state_change(reader: TaskReader, details: dict[str, Any], registry: Registry) -> dict[str, Any]:
+    """The arguments of the wish that sets the cursor. Without one the task begins anew. Raises Refused 409."""
+    spec = reader.effective.current
+    source = registry.find("collector", spec.source["plugin"])
+    if spec.mode == "full" or not getattr(source, "replays", True):
+        why = 'its mode is "full"' if spec.mode == "full" else "its source gives each record only once"
+        raise refuse(409, "no-state", f"the task has no state that you can change: {why}")
+    if reader.work.run is not None or any(
+        run.started_at and run.state not in TERMINAL for run in reader.runs()
+    ):
+        raise refuse(409, "running", "the task is in the middle of a run; wait until the run has ended")
+    wish = {"spec": msgspec.json.encode(spec, order="deterministic")}
+    if "cursor" not in details:
+        return {**wish, "generation": 1}
+    if len(details["cursor"]) > MAX_BYTES:
+        raise refuse(409, "cursor", f"a cursor may have at most {MAX_BYTES >> 10} KiB")
+    cursor = msgspec.json.decode(details["cursor"])
+    if spec.incremental is not None:
+        return {**wish, "cursor": _like(cursor_of(reader.work, reader.effective.generation), cursor)}
+    if not getattr(source, "continues", False):
+        raise refuse(409, "no-state", "the task has no cursor; `collect state reset` makes it begin anew")
+    return {**wish, "cursor": cursor}
+
+
+def _like(before: Any, cursor: Any) -> Any:
+    """The cursor in its stored form. It must be comparable with the one before."""
+    if ordering.of_texts(before) and isinstance(cursor, str | int) and not ordering.is_text(cursor):
+        return {"text": str(cursor)}
+    old, new = ordering.parse(before), ordering.parse(cursor)
+    if new is None or (old is not None and old[0] != new[0]):
+        example = "" if old is None else f", such as {ordering.plain(before)!r}"
+        raise refuse(
+            409, "cursor", f"the cursor {cursor!r:.100} is no value of the incremental field{example}"
+        )
+    return ordering.spell(new) if new[0] == ordering.NUMBER else cursor

@@ -1,0 +1,46 @@
+"""Three nodes with one role each make a mesh that works."""
+
+import asyncio
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from aiohttp import ClientSession
+
+from node.client.client import Client
+from tests.node.running import RunningNode, over, ready
+from tests.node.transport.kit import until
+
+TASK = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
+
+
+async def test_each_node_does_only_what_its_role_says(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+
+        def start(role: str, join: str | None = None) -> RunningNode:
+            return stack.enter_context(
+                closing(RunningNode(tmp_path, role, join=join, settings={"node.roles": role}))
+            )
+
+        api = start("api")
+        await ready(api.app)
+        async with (
+            Client([api.url]) as client,
+            ClientSession(headers=api.headers) as http,
+            asyncio.timeout(120),
+        ):
+            early = await client.submit(TASK)
+            assert "does not have the role collect" in repr(await client.why(early.id))
+            store, collect = start("store", api.token), start("collect", api.token)
+            await ready(api.app, store.app, collect.app)
+            await until(lambda: not api.app.core.table.mine, "the first node has handed over its slots")
+            for task in (early, await client.submit(TASK)):
+                ended = await over(client, task.id)
+                assert (ended.state, ended.steward) == ("succeeded", store.app.me)
+            assert not any(ledger.heads for ledger in list(collect.app.core.replicator.ledgers.values()))
+            await until(lambda: store.app.core.leases.maps.settled, "the node that stores votes")
+            assert all(
+                node.roles == [node.name] and not node.draining for node in (await client.cluster()).nodes
+            )
+            for path, status in (("/v1/tasks", 503), ("/", 503), ("/healthz", 200), ("/metrics", 200)):
+                async with http.get(store.url + path) as response:
+                    assert response.status == status
