@@ -37,7 +37,7 @@ LAYERS = {
     ),
     "tui": ("tui", "node.client", "node.schema", "rich", "msgspec"),
     "node": (
-        "obstore", "pyrage",
+        "jwt", "obstore", "pyrage",
         "node", "gossip", "sharding", "state", "plugins", "tui", "aiohttp", "cronsim", "cyclopts", "dns", "msgspec",
         "prometheus_client", "psutil", "pyroaring", "rich", "structlog", "uvloop", "yaml", "yarl", "zeroconf", "zmq",
         "cryptography", "redis",

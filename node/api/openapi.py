@@ -135,7 +135,7 @@ def _answers(route: Route, known: dict[str, Any]) -> dict[str, Any]:
 
 def problems_of(route: Route) -> set[int]:
     """Statuses of all refusals that the operation may answer."""
-    if route.open:
+    if route.open and not route.problems:
         return set()
     return {
         *route.problems,

@@ -37,6 +37,8 @@ COMMANDS = {
     "erase": "retention:erase",
     "top": "mesh:top",
     "open": "page:open_page",
+    "login": "login:login",
+    "logout": "login:logout",
     "cluster": "mesh:cluster",
     "doctor": "doctor:doctor",
     "drain": "drain:drain",

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from node.cli.failures import USAGE, Failure
+from node.client.login import login_file
 
 DEFAULT_URL = "http://127.0.0.1:8700"
 
@@ -59,7 +60,17 @@ def target(
         token = environ.get("COLLECT_TOKEN") if context is None else None
         token = _usable(token, "COLLECT_TOKEN") if token else None
         token = token or (_token(Path(chosen.token_file).expanduser()) if chosen.token_file else None)
-    return Target(tuple(_url(url) for url in found), token)
+    nodes = tuple(_url(url) for url in found)
+    return Target(nodes, token or _login(nodes))
+
+
+def _login(urls: Sequence[str]) -> str | None:
+    """The token of `collect login`, if it was for all of these nodes."""
+    try:
+        tokens = {_token(login_file(url)) for url in urls}
+    except Failure:
+        return None
+    return tokens.pop() if len(tokens) == 1 else None
 
 
 def _url(text: str) -> str:

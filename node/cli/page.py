@@ -26,8 +26,7 @@ def open_page(*, endpoint: Endpoint = DEFAULT) -> int:
     """
     link = call(endpoint, _link)
     print(link)
-    if sys.platform != "linux" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"):
-        _show(link)
+    show(link)
     return OK
 
 
@@ -36,8 +35,10 @@ async def _link(client: "Client") -> str:
     return f"{client.url}/#code={code.code}"
 
 
-def _show(link: str) -> None:
+def show(link: str) -> None:
     """By way of a file that only this user can read: other users see the arguments of a browser."""
+    if sys.platform == "linux" and not (os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")):
+        return
     file = folder() / "open.html"
     file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     replace_file(file, f'<meta http-equiv="refresh" content="0;url={html.escape(link)}">'.encode())

@@ -99,7 +99,6 @@ class Revisions(Commons[Revision]):
     kind = Revision
     backed_up = True
     most = MAX_NUMBER
-    backed_up = True
     ordered: Sequence[Revision] = ()
 
     def join(self, records: Iterable[Revision], now: float) -> list[Revision]:

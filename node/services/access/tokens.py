@@ -16,6 +16,7 @@ from node.security.access_tokens import AccessTokenRecord, AccessTokens, new_tok
 from node.security.roster import BadRoster
 
 OF_A_TENANT = 200
+OF_A_PERSON = 100
 
 log = get_logger(__name__)
 
@@ -41,9 +42,12 @@ class Tokens:
         return sorted(shown, key=lambda token: (token.state != "valid", token.name, token.created_at))
 
     async def create(
-        self, name: str, role: Role, life: float | None, *, tenant: str | None = None
+        self, name: str, role: Role, life: float | None, *, tenant: str | None = None, login: bool = False
     ) -> CreatedAccessToken:
-        """Raises Refused 404 for an unknown tenant, and 409 if a valid token of the same tenant has this name."""
+        """Raises Refused 404 for an unknown tenant, and 409 if a valid token of the same tenant has this name.
+
+        `login`: the name is that of a person, who may be signed in several times.
+        """
         if tenant == "default":
             remedy = "create another with `collect tenant create NAME`"
             raise refuse(
@@ -54,10 +58,11 @@ class Tokens:
                 404, "not-found", f"there is no tenant {tenant!r}: run `collect tenant create {tenant}` first"
             )
         now, text = time.time(), new_token()
-        if any(
-            (record.name, record.tenant) == (name, tenant) and record.good(now)
-            for record in self._held.all(now)
-        ):
+        same = [record for record in self._held.all(now) if (record.name, record.tenant) == (name, tenant)]
+        if login and len(same) >= OF_A_PERSON:
+            detail = f"{name} has signed in {OF_A_PERSON} times in the last days"
+            raise refuse(409, "too-many-tokens", f"{detail}: ask an admin for an access token")
+        if not login and any(record.good(now) for record in same):
             raise refuse(
                 409,
                 "name-taken",

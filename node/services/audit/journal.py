@@ -68,7 +68,7 @@ class Journal:
         if request.method in READS and response.status not in REFUSED:
             return
         skipped = 0
-        if response.status == 401:
+        if CALLER not in request:
             skipped, recorded = self._count_login()
             if not recorded:
                 return

@@ -24,7 +24,7 @@ const send = async (method, path, headers, body) => {
   return answer;
 };
 
-const ask = (method, path, body, type = JSON_TYPE) =>
+export const ask = (method, path, body, type = JSON_TYPE) =>
   send(method, path, { 'X-Collect-Session': localStorage.getItem(KEY) ?? '', ...(body && { 'Content-Type': type }) }, body);
 
 export const get = (path, query = {}) => {

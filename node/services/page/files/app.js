@@ -5,14 +5,16 @@ import { alerts } from './alerts.js';
 import { Problem, get, signIn, signOut } from './api.js';
 import { h, patch } from './dom.js';
 import { pressed } from './keys.js';
+import { finishLogin, loginButton } from './login.js';
 import { newTask } from './new.js';
 import { nodes } from './nodes.js';
 import { overview } from './overview.js';
+import { settings } from './settings.js';
 import { duration } from './show.js';
 import { task } from './task.js';
 import { tasks } from './tasks.js';
 
-const PAGES = [['', 'Overview', overview], ['tasks', 'Tasks', tasks], ['nodes', 'Nodes', nodes], ['alerts', 'Alerts', alerts], ['new', 'New task', newTask]];
+const PAGES = [['', 'Overview', overview], ['tasks', 'Tasks', tasks], ['nodes', 'Nodes', nodes], ['alerts', 'Alerts', alerts], ['settings', 'Settings', settings], ['new', 'New task', newTask]];
 const EVERY = 2000;
 const SHARE = 20; // a slow answer is asked for less often, so that looking costs a node little
 
@@ -50,7 +52,7 @@ const refresh = async () => {
     if (!(error instanceof Problem)) throw error;
     signedIn = error.status !== 401;
     if (!signedIn) mesh = null;
-    content = signedIn ? [trouble(error), error.status ? [] : shownBefore()] : signInForm();
+    content = signedIn ? [trouble(error), error.status ? [] : shownBefore()] : await signInForm();
   }
   if (mine !== turn) return; // something newer is on its way
   patch(top, header(now.page, signedIn));
@@ -76,13 +78,13 @@ const trouble = (error) => {
 
 const addressOf = ({ addresses: { http } }) => (http.includes('://') ? http : `${location.protocol}//${http}`);
 
-const signInForm = () => {
+const signInForm = async () => {
   const enter = async (event) => {
     event.preventDefault();
     const token = event.target.elements.token.value.trim();
     await enterWith(`Bearer ${token}`, 'This token is not right.');
   };
-  return [h('section.card.narrow', null, h('h1', null, 'Sign in'),
+  return [h('section.card.narrow', null, h('h1', null, 'Sign in'), await loginButton(),
     h('p', null, 'Run this on a computer from which you control the mesh. It opens this page for you:'),
     h('pre', null, 'collect open'),
     h('form', { onsubmit: enter }, h('label', null, 'Or paste an access token, or what ', h('code', null, 'collect token api'), ' prints:',
@@ -103,6 +105,7 @@ const enterWith = async (proof, refusal) => {
 };
 
 const begin = async () => {
+  if (new URLSearchParams(location.search).has('state')) return attempt(finishLogin);
   const code = /^#code=(.+)/.exec(location.hash)?.[1];
   if (!code) return refresh();
   history.replaceState(null, '', '/'); // the code does not stay in the history

@@ -1,0 +1,95 @@
+"""An OpenID Connect provider on loopback. It signs everybody in at once, and is strict about the client."""
+
+import base64
+import hashlib
+import secrets
+import time
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from typing import Any
+
+import jwt
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+from cryptography.hazmat.primitives.asymmetric import rsa
+from jwt.algorithms import RSAAlgorithm
+from yarl import URL
+
+from node.client.client import Client, encode
+from tests.node.running import RunningNode
+
+KEY = rsa.generate_private_key(65537, 2048)
+RULES = [
+    {"claim": "email", "value": "boss@example.com", "role": "admin"},
+    {"claim": "groups", "value": "data", "role": "viewer"},
+]
+
+
+class Provider:
+    """A test may change `claims`, and the key and algorithm in `signing`."""
+
+    def __init__(self) -> None:
+        self.claims: dict[str, Any] = {"email": "ada@example.com", "email_verified": True, "groups": ["data"]}
+        self.signing: tuple[Any, str] = (KEY, "RS256")
+        self._codes: dict[str, Mapping[str, str]] = {}
+
+    async def describe(self, request: web.Request) -> web.Response:
+        paths = {
+            "issuer": "",
+            "authorization_endpoint": "/authorize",
+            "token_endpoint": "/token",
+            "jwks_uri": "/keys",
+        }
+        return web.json_response({name: f"{request.url.origin()}{path}" for name, path in paths.items()})
+
+    async def keys(self, _: web.Request) -> web.Response:
+        return web.json_response(
+            {"keys": [{**RSAAlgorithm.to_jwk(KEY.public_key(), as_dict=True), "kid": "1"}]}
+        )
+
+    async def authorize(self, request: web.Request) -> web.Response:
+        asked, code = request.query, secrets.token_hex()
+        assert (asked["response_type"], asked["code_challenge_method"]) == ("code", "S256")
+        self._codes[code] = asked
+        raise web.HTTPFound(URL(asked["redirect_uri"]).with_query(code=code, state=asked["state"]))
+
+    async def token(self, request: web.Request) -> web.Response:
+        assert request.headers["Authorization"] == f"Basic {base64.b64encode(b'collect:hush').decode()}"
+        form = await request.post()
+        asked = self._codes.pop(str(form["code"]), {})
+        proof = base64.urlsafe_b64encode(
+            hashlib.sha256(str(form["code_verifier"]).encode()).digest()
+        ).decode()[:-1]
+        if (asked.get("code_challenge"), asked.get("redirect_uri")) != (proof, form["redirect_uri"]):
+            return web.json_response({"error": "invalid_grant"}, status=400)
+        claims = {
+            "iss": str(request.url.origin()),
+            "aud": asked["client_id"],
+            "sub": "7",
+            "nonce": asked["nonce"],
+        }
+        times = {"iat": int(time.time()), "exp": int(time.time()) + 300}
+        return web.json_response(
+            {"id_token": jwt.encode(claims | times | self.claims, *self.signing, {"kid": "1"})}
+        )
+
+
+@asynccontextmanager
+async def provider_of(node: RunningNode) -> AsyncIterator[Provider]:
+    made, app = Provider(), web.Application()
+    app.router.add_get("/.well-known/openid-configuration", made.describe)
+    app.add_routes(
+        [web.get("/keys", made.keys), web.get("/authorize", made.authorize), web.post("/token", made.token)]
+    )
+    async with TestServer(app) as server, Client([node.url]) as client:
+        value = {
+            "issuer": f"http://127.0.0.1:{server.port}",
+            "client_id": "collect",
+            "client_secret": "hush",
+            "rules": RULES,
+        }
+        await client.request("PUT", "/v1/config/access.oidc", dict, body=encode({"value": value}))
+        try:
+            yield made
+        finally:
+            await client.request("DELETE", "/v1/config/access.oidc", dict)
