@@ -25,6 +25,7 @@ from sharding.slots import LOCAL, slot_in
 from state import merge
 from tests.sim import checkers, coverage, faults, secrecy, tenants
 from tests.sim.clock import Clock
+from tests.sim.commons import SimCommons
 from tests.sim.disk import Name
 from tests.sim.model import ModelSink, decoded
 from tests.sim.network import Network
@@ -81,6 +82,7 @@ class World:
             for number in range(1, count + 1)
         ]  # fmt: skip
         self.sessions = Sessions(self, self.seed)
+        self.commons = SimCommons(self)
         self.troubles = faults.Faults(self, self.faults)
 
     @property
@@ -140,6 +142,7 @@ class World:
         if self.rng.random() < 0.3:
             self.workload.control()
         self.sessions.step()
+        self.commons.step()
         if self.rng.random() < 0.2:
             self.troubles.strike()
         if self.rng.random() < 0.1:
@@ -188,6 +191,7 @@ class World:
         self.eventually(10.0, checkers.meanings_agree)
         checkers.deleted_stays_deleted(self)
         self.sessions.in_order(self)
+        self.commons.settle()
         tenants.lists_are_apart(self)
         secrecy.answered(self)
         secrecy.kept(self)

@@ -1,0 +1,68 @@
+"""Three real nodes are cut apart while settings, tenants and tokens change on both sides."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.client.client import Client, ProblemError, encode
+from node.client.settings import SettingList, SettingRevision
+from tests.scenarios.mesh import until
+from tests.scenarios.net import NetMesh
+from tests.scenarios.rights import needs_networks
+
+pytestmark = [pytest.mark.processes, pytest.mark.root, needs_networks]
+
+
+async def change(client: Client, changes: dict[str, Any]) -> None:
+    await client.request("PATCH", "/v1/config", SettingRevision, body=encode({"changes": changes}))
+
+
+async def test_both_sides_of_a_cut_become_one(tmp_path: Path) -> None:
+    async with NetMesh(tmp_path, "abc") as mesh, mesh.node("a").client() as a, mesh.node("b").client() as b:
+        token = (await a.create_access_token("leaked", role="viewer")).token
+        await until(b.access_tokens, "b knows the token")
+        events = aiter(b.events(after="unknown"))
+        assert (await anext(events)).kind == "reset"
+
+        mesh.net.cut("a", "bc")
+        await change(a, {"limits.concurrency": 1, "tenants.left": {"weight": 3}})
+        await a.revoke_access_token("leaked")
+        await change(b, {"tenants.right": {"tasks": 5}})
+        await change(b, {"limits.concurrency": 2})
+        async with Client([b.url], token) as thief:
+            await thief.plugins()
+        await mesh.node("a").kill()  # so only its disk has the changes, and no socket that waits for the heal
+        mesh.net.heal()
+        await mesh.start(mesh.node("a"))
+
+        async with asyncio.timeout(120):
+            while (event := await anext(events)).kind != "settings-conflict":
+                pass
+        assert [(event.data[side]["node"], event.data[side]["value"]) for side in ("lost", "won")] == [
+            ("a", 1),
+            ("b", 2),
+        ]
+        for node in mesh.nodes:
+            async with node.client() as client, Client([client.url], token) as thief:
+                await is_healed(client)
+                with pytest.raises(ProblemError, match="was revoked"):
+                    await thief.plugins()
+
+
+async def is_healed(client: Client) -> None:
+    async def in_step() -> SettingList | None:
+        found = await client.request("GET", "/v1/config", SettingList)
+        revoked = (await client.access_tokens())[0].state == "revoked"
+        return found if revoked and sum(node.in_step for node in found.nodes) == 3 else None
+
+    values = {
+        each.key: each.value
+        for each in (await until(in_step, "all agree", 120, 0.5)).settings
+        if each.revision
+    }
+    assert values == {"limits.concurrency": 2, "tenants.left": {"weight": 3}, "tenants.right": {"tasks": 5}}
+    history = await client.request("GET", "/v1/config/history", list[SettingRevision])
+    lost = [(each.after, each.lost_to) for revision in history for each in revision.changes if each.lost_to]
+    assert lost == [(1, "revision 2 of b")]
