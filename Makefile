@@ -19,7 +19,7 @@ FUZZ_UPDATES ?= 1000000
 export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: help demo test servers check docs sim sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page bench-tenants pictures fmt lock audit dist deploy-test
-.PHONY: connectors bench-crawl
+.PHONY: connectors bench-crawl bench-rates
 
 help:
 	@echo "make demo   start three nodes here, collect real input through them, kill one, compare the result"
@@ -29,6 +29,7 @@ help:
 	@echo "make docs   write the generated parts of docs/ from the code"
 	@echo "make pictures  take the pictures of the web page for docs/"
 	@echo "make bench-page  how soon the web page is ready with a million tasks"
+	@echo "make bench-rates  what a target sees of nodes that share its rate, under faults"
 	@echo "make sim    SEEDS=300 SEED=1 SECONDS=600 NODES=0 (0: 5 to 7): the simulator over the code that ships"
 	@echo "make sim-mutants  CAP=2000: plant each bug of the catalogue, and see the simulator find it"
 	@echo "make chaos  CHAOS_SECONDS=60: real nodes under load, killed, stopped, cut off, far apart, with full disks (needs root)"
@@ -80,6 +81,9 @@ docs: $(VENV)/ready
 
 pictures: $(VENV)/ready
 	PICTURES=docs/pictures $(BIN)/python -m pytest -q tests/page/test_mesh.py
+
+bench-rates: $(VENV)/ready
+	$(BIN)/python -m tests.scenarios.rate_figures
 
 bench-page: $(VENV)/ready
 	$(BIN)/python -m tests.page.bench

@@ -107,6 +107,10 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         PerSecond | None,
         about("Records a second on all nodes together. The source `http` counts requests.", "50/s"),
     ] = None
+    rate_key: Annotated[
+        Name | None,
+        about("All tasks with this key share the requests that the setting `rates.KEY` allows.", "shop"),
+    ] = None
     concurrency: Annotated[
         Count | None, about("Shards that run at once. By default all of them; with a `rate`, 8.", 4)
     ] = None

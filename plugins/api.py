@@ -329,6 +329,18 @@ class Network(Protocol):
         ...
 
 
+class Settings(Protocol):
+    """What admins give this plugin with `collect config set plugins.PLUGIN.NAME VALUE`. Only a node has settings."""
+
+    async def get(self, name: str) -> Any:
+        """The JSON value, or None."""
+        ...
+
+    def watch(self, name: str) -> AsyncIterator[Any]:
+        """Yields the value now, and again after each change."""
+        ...
+
+
 class HeldLock(Protocol):
     """A lock that this plugin holds. `number`: its fencing token, which grows each time the lock is taken."""
 
@@ -439,6 +451,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     http: Callable[[], Any] | None = None
     network: Network | None = None
     locks: Locks | None = None
+    settings: Settings | None = None
     cache: Cache = NO_CACHE
     programs: Mapping[str, Program] = {}
     known: Mapping[str, Sequence[str]] = {}

@@ -13,8 +13,10 @@ from node.execution.dead_letters import ReplaySource
 from node.execution.isolation import Sandboxes
 from node.execution.loop import Turn
 from node.execution.plugin_context import Ask, AskLock, Gcra, TaskLocks, Unlimited
+from node.execution.plugin_settings import PluginSettings
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets, scrub_record
+from node.execution.shared_rate import SharedRate, rate_name
 from node.schema import TaskSpec
 from node.spec.effective import all_keyed
 from node.spec.isolation import grant_remedy, may_use_secret
@@ -135,7 +137,10 @@ class JobPlugins:
         """The class of the source, and what to initialize it with."""
         kind = self._host.registry.collector(self.source)
         options = self._options(kind, self.spec.source, _WORDS, self.source)
-        return kind, self._context(self.source, options, self.budget)
+        budget, key = self.budget, self.spec.limits.rate_key
+        if key and self._host.ask is not None:
+            budget = SharedRate(self._host.ask, rate_name(self.job.tenant, key), budget)
+        return kind, self._context(self.source, options, budget)
 
     async def sink(self, index: int) -> Sink:
         kind, context = self.sink_setup(index)
@@ -283,6 +288,7 @@ class JobPlugins:
             network=host.network,
             locks=None if host.locks is None else TaskLocks(host.locks, self.job.tenant, self._holder),
             isolated=self.spec.isolated,
+            settings=None if host.ask is None else PluginSettings(host.ask, plugin),
             cache=NO_CACHE if host.ask is None else TenantCache(host.ask, self.job.tenant),
             programs=host.programs,
         )

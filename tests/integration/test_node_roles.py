@@ -9,6 +9,7 @@ from aiohttp import ClientSession
 from node.client.client import Client
 from tests.node.running import RunningNode, over, ready
 from tests.node.transport.kit import until
+from tests.scenarios.mesh import until as answered
 
 TASK = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 
@@ -38,6 +39,7 @@ async def test_each_node_does_only_what_its_role_says(tmp_path: Path) -> None:
                 assert (ended.state, ended.steward) == ("succeeded", store.app.me)
             assert not any(ledger.heads for ledger in list(collect.app.core.replicator.ledgers.values()))
             await until(lambda: store.app.core.leases.maps.settled, "the node that stores votes")
+            await answered(lambda: client.hold_lock("any", ttl=1), "a node without a vote gets a lock")
             assert all(
                 node.roles == [node.name] and not node.draining for node in (await client.cluster()).nodes
             )

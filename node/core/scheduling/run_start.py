@@ -1,12 +1,14 @@
 """What a new run starts from: the cursor, the gaps, or the run that it retries. Also makes the jobs for its shards."""
 
+from msgspec import json, structs
+
 from node.core.protocol.jobs import Job
 from node.core.scheduling.dead_letters import left, passed, records
 from node.core.scheduling.run import ADDING, LiveRun, LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
 from node.schema import RangeSpec
-from node.spec.effective import lower_bound, wanted_ranges
+from node.spec.effective import Effective, lower_bound, wanted_ranges
 from plugins import ordering
 from plugins.api import Range, ShardPlan
 from sharding.ownership import Token
@@ -177,7 +179,7 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int) -> Job
     return Job(
         key=run.job_key(str(work.id), shard),
         tenant=work.tenant,
-        spec=run.effective.raw,
+        spec=_with_rate_key(run.effective, limits.rate_key),
         token=run.token,
         attempt=shard.attempt,
         generation=run.generation,
@@ -205,6 +207,14 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int) -> Job
         if _plans_more(run, shard)
         else {},
     )
+
+
+def _with_rate_key(effective: Effective, key: str | None) -> bytes:
+    """The spec of a run. The user may have changed the key since it began."""
+    spec = effective.spec
+    if key == spec.limits.rate_key:
+        return effective.raw
+    return json.encode(structs.replace(spec, limits=structs.replace(spec.limits, rate_key=key)))
 
 
 def _plans_more(run: LiveRun, shard: LiveShard) -> bool:

@@ -1,8 +1,14 @@
-"""Applies the limits that the settings put on nodes."""
+"""Applies the limits that the settings put on nodes and targets."""
+
+from collections.abc import Iterable, Sequence
 
 from node.config.setting import Setting
+from node.execution.shared_rate import rate_name
+from node.problems import refuse
 from node.schema import Count
-from node.service import Host, Service
+from node.service import Host, Metric, Service
+from node.services.resources.rates import RATES, SharedRates
+from node.spec.effective import decode_spec
 
 CONCURRENCY: Setting[int | None] = Setting(
     "limits.concurrency",
@@ -16,11 +22,30 @@ NODE_CONCURRENCY: Setting[int | None] = Setting(
 
 
 class Resources(Service):
-    settings = (CONCURRENCY, NODE_CONCURRENCY)
+    settings = (CONCURRENCY, NODE_CONCURRENCY, RATES)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         host.settings.listen("limits.", self._limit_node)
+        self._rates = SharedRates(host)
+        self.calls = {"rate.ask": self._rates.ask, "rate.give": self._rates.give}
+        self.checks = (self._check_rate_keys,)
+
+    async def _check_rate_keys(self, tenant: str, specs: Sequence[bytes]) -> None:
+        for spec in (decode_spec(raw) for raw in specs if b'"rate_key"' in raw):
+            if key := spec.limits.rate_key:
+                self._rates.rate(rate_name(tenant, key))
+                source = spec.source["plugin"]
+                if not getattr(self.host.registry.find("collector", source), "budgeted", False):
+                    detail = f"limits.rate_key {key!r}: the source {source} does not count its requests"
+                    raise refuse(422, "invalid", f"{detail}; use limits.rate instead")
+
+    async def metrics(self) -> Iterable[Metric]:
+        about = "Requests that this node has allowed for a rate_key."
+        return [
+            Metric("collect_rate_turns_total", "counter", about, turns.given, {"key": key})
+            for key, turns in self._rates.turns.items()
+        ]
 
     def _limit_node(self) -> None:
         core, settings = self.host.core, self.host.settings

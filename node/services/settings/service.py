@@ -2,9 +2,12 @@
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from typing import Any
 
+import msgspec
 from structlog import get_logger
 
+from node.config.setting import Setting
 from node.security.revisions import Revision, conflicts
 from node.service import Host, Metric, Service
 from node.services.settings import routes
@@ -13,18 +16,33 @@ from node.services.settings.view import SettingsView
 
 EVERY = 0.25
 """Seconds between two looks for revisions that have arrived or ended."""
+PLUGINS: Setting[Any] = Setting(
+    "plugins.*",
+    Any,
+    None,
+    "`plugins.PLUGIN.NAME` is any value that a plugin of your own reads.",
+    private=True,
+)
 
 log = get_logger(__name__)
 
 
 class SettingService(Service):
     routes = routes.ROUTES
+    settings = (PLUGINS,)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         members = SettingMembers(host)
         self.parts = (members, host.settings)
-        self.calls = {"settings-revision": members.revision_here, "settings-check": members.check_here}
+        self.calls = {
+            "settings-revision": members.revision_here,
+            "settings-check": members.check_here,
+            "settings-plugin": self._for_plugin,
+        }
+
+    async def _for_plugin(self, arguments: dict[str, Any]) -> bytes:
+        return msgspec.json.encode(self.host.settings.get(PLUGINS, arguments["name"]))
 
     async def metrics(self) -> Iterable[Metric]:
         about = "The revision of the settings that this node applies."

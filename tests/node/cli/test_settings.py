@@ -9,6 +9,7 @@ import pytest
 
 from node.cli.app import run
 from node.cli.failures import FAILED, OK, USAGE
+from node.execution.plugin_settings import PluginSettings
 from tests.node.running import RunningNode
 from tests.node.transport.kit import until
 
@@ -51,6 +52,17 @@ def test_a_change_for_some_time_undoes_itself(mesh: RunningNode, capsys: Capture
     config(capsys, "set", "limits.concurrency", "5")
     assert config(capsys, "set", "limits.concurrency", "2", "--for", "1s")["changes"][0]["after"] == 2
     mesh.run(until(lambda: mesh.app.core.executor.concurrency == 5, "the value before is back"))
+
+
+def test_a_plugin_hears_of_its_own_settings(mesh: RunningNode, capsys: Capture) -> None:
+    values = PluginSettings(mesh.app.driver.rpc.call_here, "mail").watch("folder")
+
+    async def heard() -> Any:
+        return await anext(values)
+
+    assert mesh.run(heard()) is None
+    config(capsys, "set", "plugins.mail.folder=inbox", "plugins.other.folder=spam")
+    assert mesh.run(heard()) == "inbox"
 
 
 def test_submits_are_refused_with_the_reason(capsys: Capture) -> None:

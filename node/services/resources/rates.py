@@ -1,0 +1,96 @@
+"""Shares the request rate of a target among all tasks on all nodes.
+
+One node gives out the turns of a key, evenly spaced. It holds a lock of the majority meanwhile, and gives no turn that
+lies beyond its lock. So the turns of two nodes never mix, and a node that is cut off gets none.
+
+Each request costs a question to that node. In return no part of the rate lies unused on an idle node, as it would if
+nodes leased portions of it.
+"""
+
+import asyncio
+import dataclasses
+import math
+import uuid
+from typing import Any
+
+from node.clock import boottime
+from node.config.setting import Setting
+from node.problems import Refused, refuse
+from node.runtime.calls import NoAnswer
+from node.schema import PerSecond
+from node.service import Host
+from sharding.placement import choose
+
+RATES: Setting[float | None] = Setting(
+    "rates.*",
+    PerSecond,
+    None,
+    'Requests that all tasks with this `rate_key` may send together, such as "50/s".',
+)
+TTL = 4.0
+"""Seconds of the lock. No request is sent for about so long after its holder has died."""
+AHEAD = 1.0
+"""Seconds for which turns are given in advance. A new rate counts after so long."""
+OWNER = "_rates"
+"""The tenant of the locks. No real tenant has such a name."""
+
+
+@dataclasses.dataclass
+class Turns:
+    """Of one key. `last`: the time of the last turn. `until`: when the lock ends. `trouble`: why it is not held."""
+
+    last: float = -math.inf
+    until: float = 0.0
+    given: float = 0
+    trouble: str = "its lock is not held yet"
+    renewal: asyncio.Task[None] | None = None
+
+    def take(self, amount: float, rate: float, now: float) -> tuple[bool, float]:
+        """Whether there is a turn; and the seconds until it, or until asking again makes sense. Raises Refused."""
+        turn = max(now, self.last + amount / rate)
+        if turn > now + AHEAD:
+            return False, AHEAD / 2
+        if turn >= self.until:
+            raise refuse(503, "no-turn", self.trouble)
+        self.last, self.given = turn, self.given + amount
+        return True, turn - now
+
+
+class SharedRates:
+    def __init__(self, host: Host) -> None:
+        self._host, self._life = host, uuid.uuid4().hex
+        self.turns: dict[str, Turns] = {}
+
+    def rate(self, key: str) -> float:
+        """Raises Refused 409."""
+        if (rate := self._host.settings.get(RATES, key)) is None:
+            remedy = f"an admin sets one with `collect config set rates.{key} 50/s`"
+            raise refuse(409, "no-rate", f"limits.rate_key {key!r} has no rate; {remedy}")
+        return rate
+
+    async def ask(self, arguments: dict[str, Any]) -> Any:
+        """Get a turn for a shard on this node."""
+        ownership = self._host.core.ownership
+        storing = [node for node in ownership.live() if ownership.members[node].meta.weight]
+        keeper = choose(arguments["key"], dict.fromkeys(sorted(storing or ownership.live()), 0.0))
+        try:
+            return await self._host.rpc.call(keeper or ownership.me, "rate.give", arguments, timeout=AHEAD)
+        except NoAnswer as error:
+            raise refuse(503, "no-turn", str(error)) from None
+
+    async def give(self, arguments: dict[str, Any]) -> tuple[bool, float, float]:
+        """What `Turns.take` says, and the seconds between two turns."""
+        key, now = arguments["key"], boottime()
+        rate, turns = self.rate(key), self.turns.setdefault(key, Turns())
+        if turns.until < now + TTL - AHEAD and (turns.renewal is None or turns.renewal.done()):
+            turns.renewal = asyncio.create_task(self._lock(key, turns))
+        return (*turns.take(arguments["amount"], rate, now), 1 / rate)
+
+    async def _lock(self, key: str, turns: Turns) -> None:
+        asked, name = boottime(), self._host.config.node.name
+        try:
+            lock = await self._host.locks.acquire(OWNER, key, holder=name, ttl=TTL, key=self._life)
+        except Refused as refused:
+            turns.trouble = str(refused)
+        else:
+            turns.until = asked + lock.expires_in

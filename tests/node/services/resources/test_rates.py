@@ -1,0 +1,64 @@
+"""Tasks with one `rate_key` share its turns. `make bench-rates` measures them under faults."""
+
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from node.client.client import Client, ProblemError, encode
+from node.execution.plugin_context import Unlimited
+from node.execution.shared_rate import SharedRate
+from node.problems import Refused
+from node.services.resources.rates import Turns
+from tests.node.running import RunningNode, over, ready
+from tests.node.transport.kit import until
+
+
+def test_turns_are_evenly_spaced_and_end_with_the_lock() -> None:
+    turns = Turns(until=10.0)
+    assert [turns.take(1, 2, 0) for _ in range(4)] == [(True, 0), (True, 0.5), (True, 1), (False, 0.5)]
+    assert [turns.take(1, 2, 9) for _ in range(2)] == [(True, 0), (True, 0.5)], "idle time is not saved up"
+    with pytest.raises(Refused):
+        turns.take(1, 2, 9)
+
+
+async def test_a_missed_turn_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock, delays = [0.0], [0.001, 5.0, 0.001]
+    monkeypatch.setattr("node.execution.shared_rate.boottime", lambda: clock[0])
+
+    async def ask(*_: Any) -> tuple[bool, float, float]:
+        clock[0] += delays.pop()
+        return True, 0, 0.02
+
+    rate = SharedRate(ask, "key", Unlimited())
+    await rate.take()
+    await rate.take()
+    assert delays == []
+
+
+async def test_tasks_wait_for_each_other_until_the_rate_is_raised(tmp_path: Path) -> None:
+    requests = []
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        requests.append(request)
+        return web.json_response([{"n": 1}])
+
+    with closing(RunningNode(tmp_path, settings={"network.allow": "127.0.0.0/8"})) as node:
+        await ready(node.app)
+        async with RawTestServer(answer) as target, Client([node.url]) as client:
+            source = {"plugin": "http", "url": str(target.make_url("/"))}
+            task = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": "shop"}}
+            with pytest.raises(ProblemError, match=r"collect config set rates\.shop"):
+                await client.submit(task)
+            await client.request("PUT", "/v1/config/rates.shop", dict, body=encode({"value": "1/h"}))
+            with pytest.raises(ProblemError, match="does not count its requests"):
+                await client.submit({**task, "source": {"plugin": "bench"}})
+            tasks = [await client.submit(task) for _ in range(3)]
+            await until(lambda: bool(requests), "the first turn is used")
+            await over(client, (await client.submit({**task, "limits": {}})).id)
+            assert len(requests) == 2
+            await client.request("PUT", "/v1/config/rates.shop", dict, body=encode({"value": "5/s"}))
+            assert {(await over(client, each.id)).state for each in tasks} == {"succeeded"}

@@ -1,0 +1,69 @@
+"""`make bench-rates`: what a target sees of three nodes that share 50 requests a second. Needs root."""
+
+import asyncio
+import bisect
+import tempfile
+import time
+from pathlib import Path
+
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from node.client.client import encode
+from tests.scenarios.mesh import submit
+from tests.scenarios.net import NetMesh
+
+PHASE = 12.0
+arrivals: list[float] = []
+
+
+async def answer(_: web.BaseRequest) -> web.Response:
+    arrivals.append(time.monotonic())
+    return web.json_response([{"n": len(arrivals)}])
+
+
+async def measure(phase: str) -> None:
+    first = len(arrivals)
+    await asyncio.sleep(PHASE)
+    most = max(
+        (at + 1 - bisect.bisect(arrivals, arrivals[at] - 1) for at in range(first, len(arrivals))), default=0
+    )
+    print(
+        f"{phase:<12} {(len(arrivals) - first) / PHASE:5.1f} a second, at most {most} in any second",
+        flush=True,
+    )
+
+
+async def load(mesh: NetMesh, url: str) -> None:
+    """Two endless tasks on each node."""
+    async with mesh.nodes[0].client() as client:
+        await client.request("PUT", "/v1/config/rates.shop", dict, body=encode({"value": "50/s"}))
+    source = {"plugin": "http", "url": url, "params": {"page": "{page}"}}
+    for node in 2 * mesh.nodes:
+        limits = {"limits": {"rate_key": "shop"}, "placement": {"nodes": [node.name]}}
+        await submit(mesh.nodes[0], {"source": source, "sink": {"plugin": "discard"}, **limits})
+
+
+async def main(folder: Path) -> None:
+    mesh = NetMesh(folder, "abc")
+    with mesh.config.open("a") as config:
+        config.write(f'[network]\nallow = ["{mesh.net.hub}/32"]\n')
+    async with mesh, RawTestServer(answer, host=mesh.net.hub) as target:
+        await load(mesh, str(target.make_url("/")))
+        await measure("start")
+        await measure("all is well")
+        for name in "abc":
+            mesh.net.cut(name, "abc".replace(name, ""))
+            await measure(f"{name} is cut off")
+            mesh.net.heal()
+            await measure("healed")
+        for node in mesh.nodes:
+            await node.kill()
+            await measure(f"{node.name} is dead")
+            await mesh.start(node)
+            await measure("back")
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        asyncio.run(main(Path(temporary)))
