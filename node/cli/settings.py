@@ -14,6 +14,7 @@ from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
 from node.client.settings import SettingList, SettingRevision, SettingValue
 
 PATH = "/v1/config"
+Key = Annotated[str, Parameter(help="A key of `collect config list`.")]
 Plan = Annotated[Flag, Parameter(help="Check the change and show it, but do not make it.")]
 IfRevision = Annotated[int | None, Parameter(help="Change nothing unless the settings are at this revision.")]
 
@@ -39,7 +40,7 @@ def list_settings(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> 
     return OK
 
 
-def get(key: str, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def get(key: Key, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
     """Show a setting: its value, its default, its meaning, and who changed it when.
 
     For example:
@@ -87,9 +88,9 @@ def set_settings(
 
 
 def unset(
-    key: str,
+    key: Key,
     /,
-    *keys: str,
+    *keys: Annotated[str, Parameter(help="More keys.")],
     plan: Plan = False,
     if_revision: IfRevision = None,
     output: Output = "table",
@@ -107,7 +108,9 @@ def unset(
 
 
 def rollback(
-    revision: int,
+    revision: Annotated[
+        int, Parameter(help="A revision of `collect config history`. 0 stands for the defaults.")
+    ],
     /,
     *,
     plan: Plan = False,
@@ -124,7 +127,13 @@ def rollback(
     return _change(endpoint, {"revision": revision}, output, plan=plan, if_revision=if_revision)
 
 
-def history(key: str | None = None, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def history(
+    key: Annotated[str | None, Parameter(help="Only the changes of this key.")] = None,
+    /,
+    *,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT,
+) -> int:
     """List the last 100 revisions: who changed what, and when.
 
     For example:

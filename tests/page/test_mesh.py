@@ -22,6 +22,7 @@ PICTURED = {"overview-light", "tasks-light", "task-dark", "alerts-light"}
 SELDOM = {"schedule": "0 6 29 2 *", "limits": {"shards": 1}}
 SHOPS = ("shop-north", "shop-south")
 VIEWS = {
+    "settings": ("settings", "Change a setting"),
     "alerts": ("alerts", "orders: records below normal"),
     "overview": ("", "Retry all 2"),
     "tasks": ("tasks?sort=name", "unusual"),

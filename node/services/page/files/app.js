@@ -33,7 +33,7 @@ const route = () => {
 
 const header = (page, signedIn) => [
   h('a.brand', { href: '#/' }, h('img', { src: '/page/icon.svg', alt: '', width: 24, height: 24 }), mesh?.tenant ? `collect / ${mesh.tenant}` : 'collect'),
-  signedIn && h('nav', { 'aria-label': 'Pages' }, PAGES.map(([name, title]) =>
+  signedIn && h('nav', { 'aria-label': 'Pages' }, PAGES.filter(([name]) => name !== 'settings' || !mesh?.tenant).map(([name, title]) =>
     h('a', { href: `#/${name}`, 'aria-current': name === page && 'page' }, title))),
   signedIn && mesh && h('a.health', { href: '#/', 'data-state': mesh.health.state, title: mesh.health.summary }, mesh.health.state),
   signedIn && h('button.plain', { onclick: () => attempt(signOut) }, 'Sign out'),
