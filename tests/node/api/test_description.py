@@ -96,7 +96,7 @@ def test_what_the_description_calls_valid_is_not_refused(name: str, alone: Runni
     is_task = re.search("NewTask|TaskFile", json.dumps(operation.get("requestBody")))
 
     async def send(request: dict[str, Any]) -> tuple[int, str]:
-        target = path.format_map({key: value or "x" for key, value in request["path"].items()})
+        target = path.format_map({key: value.strip(".") or "x" for key, value in request["path"].items()})
         query = {key: json.dumps(v) if not isinstance(v, str) else v for key, v in request["query"].items()}
         if path.startswith("/v1/tasks:"):
             query["all"] = "true"  # or one of the filters
