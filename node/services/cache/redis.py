@@ -63,7 +63,10 @@ class RedisLevel:
 
         try:
             if self._redis is None:
-                self._redis = Redis.from_url(self._store.url, password=self._store.password())
+                # Do not give the driver a time-out: on Python 3.11 it may then swallow a cancellation.
+                self._redis = Redis.from_url(
+                    self._store.url, password=self._store.password(), socket_timeout=None
+                )
             async with asyncio.timeout(PATIENCE):
                 return await command(self._redis)
         except (RedisError, OSError, ValueError) as error:
