@@ -1,5 +1,6 @@
 """The cache of real nodes, as plugins use it."""
 
+import asyncio
 import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, closing
@@ -11,10 +12,12 @@ from redis import Redis
 
 from node.app import App
 from node.client.client import Client
+from node.config.stores import StoreConfig
 from node.execution.cache import LARGEST, TenantCache
 from node.services.cache.disk import Disk
-from node.services.cache.entry import Cipher
+from node.services.cache.entry import Entry
 from node.services.cache.memory import OVERHEAD, MemoryLevel
+from node.services.cache.redis import RedisLevel
 from tests.node.running import local_config, ready, token_of
 from tests.ports import free_ports
 from tests.scenarios.mesh import until
@@ -94,18 +97,31 @@ async def test_the_cache_works_without_redis_and_fills_it_again(
         assert len(redis.keys("collect:shop:test:*")) == 1
 
 
+async def test_the_check_of_redis_can_be_cancelled_at_any_moment(
+    tmp_path: Path, stack: AsyncExitStack
+) -> None:
+    level = RedisLevel(StoreConfig(url=stack.enter_context(run_redis(tmp_path))))
+    for turns in range(1, 12):
+        await level.get(["connect"])
+        watch = asyncio.create_task(level.watch())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        watch.cancel()
+        await asyncio.wait([watch], timeout=30)
+        assert watch.cancelled()
+
+
 def test_an_entry_cannot_be_read_moved_or_prolonged() -> None:
-    cipher = Cipher(b"key of the mesh", "shop", "token")
-    name = cipher.name("password")
-    sealed, later = (cipher.seal(name, b"bearer", until) for until in (100, 200))
-    assert "password" not in name
+    entry = Entry(b"key of the mesh", "shop", "token", "password")
+    sealed, later = (entry.seal(b"bearer", until) for until in (100, 200))
+    assert "password" not in entry.name
     assert b"bearer" not in sealed
-    assert cipher.open(name, sealed, 99) == b"bearer"
-    assert cipher.open(name, sealed, 101) is None
-    assert cipher.open(name, later[:8] + sealed[8:], 101) is None
-    assert cipher.open(cipher.name("other"), sealed, 99) is None
-    assert cipher.open(name, b"junk", 99) is None
-    assert Cipher(b"another key", "shop", "token").open(name, sealed, 99) is None
+    assert entry.open(sealed, 99) == b"bearer"
+    assert entry.open(sealed, 101) is None
+    assert entry.open(later[:8] + sealed[8:], 101) is None
+    assert Entry(b"key of the mesh", "shop", "token", "other").open(sealed, 99) is None
+    assert entry.open(b"junk", 99) is None
+    assert Entry(b"another key", "shop", "token", "password").open(sealed, 99) is None
 
 
 async def test_the_memory_drops_its_oldest_entries() -> None:

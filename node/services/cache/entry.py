@@ -1,7 +1,8 @@
 """Names and encrypts the entries of the cache.
 
 A sealed value is: the time at which it expires (8 bytes), a nonce (12 bytes), the value in AES-GCM. The tag also covers
-the time and the name, so a value cannot be prolonged, or moved to another key or tenant.
+the time, so a value cannot be prolonged. The cipher depends on the entry's key, which is stored nowhere. So even with
+the key of the mesh, the thief of a disk cannot read a token without knowing its credentials.
 """
 
 import hashlib
@@ -29,30 +30,30 @@ def expiry(sealed: bytes) -> float:
     return float(_TIME.unpack_from(sealed)[0])
 
 
-class Cipher:
-    """For the entries of one tenant and kind."""
+class Entry:
+    """The name and the cipher for one key of a tenant."""
 
-    def __init__(self, secret: bytes, tenant: str, kind: str) -> None:
+    def __init__(self, secret: bytes, tenant: str, kind: str, key: str) -> None:
+        digest = hashlib.blake2b(
+            msgspec.json.encode([tenant, kind, key]), key=secret, person=VERSION
+        ).digest()
+        self.key, self.name = key, f"{tenant}:{kind}:{digest[:16].hex()}"
+        self._aes_key = digest[32:]
+
+    def seal(self, value: bytes, until: float) -> bytes:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        keys = hashlib.blake2b(msgspec.json.encode([tenant, kind]), key=secret, person=VERSION).digest()
-        self._naming, self._aes = keys[:32], AESGCM(keys[32:])
-        self._prefix = f"{tenant}:{kind}:"
-
-    def name(self, key: str) -> str:
-        return self._prefix + hashlib.blake2b(key.encode(), key=self._naming, digest_size=16).hexdigest()
-
-    def seal(self, name: str, value: bytes, until: float) -> bytes:
         time, nonce = _TIME.pack(until), os.urandom(_BODY - _TIME.size)
-        return time + nonce + self._aes.encrypt(nonce, value, time + name.encode())
+        return time + nonce + AESGCM(self._aes_key).encrypt(nonce, value, time)
 
-    def open(self, name: str, sealed: bytes, now: float) -> bytes | None:
+    def open(self, sealed: bytes, now: float) -> bytes | None:
         """The value. None: it has expired, or it is damaged or forged."""
         from cryptography.exceptions import InvalidTag
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         time, nonce = sealed[: _TIME.size], sealed[_TIME.size : _BODY]
         try:
-            value = self._aes.decrypt(nonce, sealed[_BODY:], time + name.encode())
+            value = AESGCM(self._aes_key).decrypt(nonce, sealed[_BODY:], time)
         except (InvalidTag, ValueError):
             return None
         return value if now < expiry(sealed) else None

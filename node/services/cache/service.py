@@ -3,14 +3,15 @@
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 import msgspec
 
 from node.problems import refuse
 from node.service import Host, Metric, Service
-from node.services.cache.entry import Cipher, Level
+from node.services.cache.entry import Entry, Level
 from node.services.cache.memory import MemoryLevel
 from node.services.cache.mesh import MeshLevel
 from node.services.cache.redis import RedisLevel
@@ -48,8 +49,8 @@ class CacheService(Service):
         }
 
     async def _get(self, arguments: dict[str, Any]) -> dict[str, bytes]:
-        asked, cipher = self._understand(arguments)
-        missing = {cipher.name(key): key for key in asked.keys}
+        asked, entry_of = self._understand(arguments)
+        missing = {entry.name: entry for entry in map(entry_of, asked.keys)}
         found: dict[str, bytes] = {}
         earlier: list[Level] = []
         for label, level in [("mesh", self._durable)] if asked.durable else self._levels.items():
@@ -57,8 +58,8 @@ class CacheService(Service):
                 break
             hits = {}
             for name, sealed in (await level.get(list(missing))).items():
-                if (value := cipher.open(name, sealed, time.time())) is not None:
-                    found[missing.pop(name)], hits[name] = value, sealed
+                if (value := missing[name].open(sealed, time.time())) is not None:
+                    found[missing.pop(name).key], hits[name] = value, sealed
             self._lookups[asked.tenant, asked.kind, label] += len(hits)
             if hits:
                 await asyncio.gather(*(other.put(hits) for other in earlier))
@@ -67,23 +68,23 @@ class CacheService(Service):
         return found
 
     async def _put(self, arguments: dict[str, Any]) -> None:
-        asked, cipher = self._understand(arguments)
+        asked, entry_of = self._understand(arguments)
         until = time.time() + asked.ttl
-        named = ((cipher.name(key), value) for key, value in asked.entries.items())
-        sealed = {name: cipher.seal(name, value, until) for name, value in named}
+        entries = map(entry_of, asked.entries)
+        sealed = {entry.name: entry.seal(asked.entries[entry.key], until) for entry in entries}
         if not asked.durable:
             await asyncio.gather(*(level.put(sealed) for level in self._levels.values()))
         elif not await self._durable.put(sealed):
             raise refuse(503, "cache", f"no node can store the {asked.kind}; check their disks")
 
-    def _understand(self, arguments: dict[str, Any]) -> tuple[Question, Cipher]:
+    def _understand(self, arguments: dict[str, Any]) -> tuple[Question, Callable[[str], Entry]]:
         """Durable entries never leave the mesh, and they must outlive a rotation of its key. So they do not use it."""
         try:
             asked = msgspec.convert(arguments, Question)
         except msgspec.ValidationError as error:
             raise refuse(422, "cache", f"faulty plugin: {error}") from None
         secret = b"" if asked.durable else self.host.ring.current.secret
-        return asked, Cipher(secret, asked.tenant, asked.kind)
+        return asked, partial(Entry, secret, asked.tenant, asked.kind)
 
     async def metrics(self) -> Iterable[Metric]:
         about = "Look-ups in the cache, by the level that had the entry: memory, redis, mesh, or miss."
