@@ -71,10 +71,11 @@ class Document:
             for key, value in facts.items():
                 self._map[key] = value
         self._keys.setdefault(author, set()).update(facts)
-        shape = self.shape = inspect(self._update)
+        update, self._update = self._update, b""  # it may hold the specs of 500 tasks
+        shape = self.shape = inspect(update)
         if shape.client is not None:
             self._clients[author] = (shape.client, shape.first + shape.entries)
-        return self._update
+        return update
 
     def apply(self, update: bytes, *, author: str) -> None:
         """Merges another author's next update. `shape` then describes it.

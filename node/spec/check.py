@@ -84,13 +84,14 @@ class SpecChecker:
     def check_line(self, line: bytes) -> Checked:
         """Check a task given as JSON text. Raises InvalidSpec.
 
-        If it has the shape of the line before, only the options of its source are checked. Paths and secrets always
-        need the full check.
+        If it has the shape of the line before, only the options of its source are checked. Paths, programs and
+        secrets always need the full check.
         """
         if self._before is not None and (found := self._before[0].source_of(line)) is not None:
             spec = msgspec.structs.replace(self._before[1], source=found[0])
             data = _ENCODER.encode(spec)
-            if len(data) <= MAX_BYTES and b'"secret"' not in data and "path" not in spec.source:
+            names_more = b'"secret"' in data or "path" in spec.source or "program" in spec.source
+            if len(data) <= MAX_BYTES and not names_more:
                 return Checked(data, spec.tenant, spec.name, spec)
         checked = self._check_text(line)
         collector = self._plugins.registry.collector(checked.spec.source["plugin"])

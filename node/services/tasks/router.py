@@ -230,7 +230,7 @@ class TaskRouter:
             groups = place(datas)
         else:
             groups = [group for one in specs for group in place([one.data], name=one.name)]
-        arguments = {
+        arguments: dict[str, Any] = {
             "tenant": tenant, "key": key, "durability": durability, "force": force,
             "origin": self.core.me, "roots": roots,
         }  # fmt: skip
