@@ -26,8 +26,8 @@ from tests.node.running import local_config, ready, token_of
 from tests.sim.patching import Change, around, changed
 from tests.speed.worker import Worker
 
-WARM = 10
-"""Requests that are not counted: they import plugins and fill caches."""
+WARM = 12
+"""Requests for each node that are not counted. Each node must have run some tasks before it runs bundles."""
 PATIENCE = 120.0
 
 
@@ -91,7 +91,7 @@ def _calls(profile: cProfile.Profile) -> int:
 
 async def of_tasks(*, nodes: int, batch: int, requests: int) -> dict[str, float]:
     """The sums of all nodes. `batch`: tasks in a request."""
-    seen, tasks = Counter[str](), batch * requests
+    seen, tasks, warm = Counter[str](), batch * requests, WARM * nodes
     tallies = (
         _tallied(seen, Log, "sync", lambda _: {"syncs": 1}),
         _tallied(seen, Log, "append", lambda _, some: {"records": len(some), "bytes": sum(map(len, some))}),
@@ -99,9 +99,9 @@ async def of_tasks(*, nodes: int, batch: int, requests: int) -> dict[str, float]
     )
     async with _mesh(nodes) as apps:
         with _clocks_stopped():
-            await asyncio.to_thread(_submit, apps, range(WARM), batch)
+            await asyncio.to_thread(_submit, apps, range(warm), batch)
             with changed(*tallies), cProfile.Profile() as profile:
-                await asyncio.to_thread(_submit, apps, range(WARM, WARM + requests), batch)
+                await asyncio.to_thread(_submit, apps, range(warm, warm + requests), batch)
     return {
         "calls a task": _calls(profile) / tasks,
         "log bytes a task": seen["bytes"] / tasks,
