@@ -11,7 +11,7 @@ from plugins.http.sign_in import Auth, Grant, session_of
 class Client:
     def __init__(self, context: PluginContext, auth: Auth | None) -> None:
         self._context = context
-        self._session = None if auth is None else session_of(auth, context.clock)
+        self._session = None if auth is None else session_of(auth, context)
 
     async def ask(self, request: Callable[[Grant | None], Request]) -> Answer:
         """The answer to a request, which is made for what the sign-in gave. After a 401 sign in again, once."""

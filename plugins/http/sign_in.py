@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from yarl import URL
 
-from plugins.api import Cache, Permanent
+from plugins.api import Cache, Permanent, PluginContext
 from plugins.http.answer import check_path, judge
 from plugins.http.fetch import Answer, Request
 from plugins.http.selector import Selector
@@ -190,16 +190,19 @@ class Session:
         return str(token)
 
 
-_sessions: dict[bytes, Session] = {}
+_sessions: dict[tuple[bytes, object], Session] = {}
 
 
-def session_of(auth: Auth, clock: Callable[[], float]) -> Session:
-    """The session of this process for these credentials."""
-    key = msgspec.json.encode(auth)
+def session_of(auth: Auth, context: PluginContext) -> Session:
+    """The session of this process for these credentials.
+
+    An isolated tenant has sessions of its own, because its network rules may keep it from signing in.
+    """
+    key = msgspec.json.encode(auth), context.network if context.isolated else None
     if key not in _sessions:
         while len(_sessions) >= MOST:
             del _sessions[next(iter(_sessions))]
-        _sessions[key] = Session(auth, clock)
+        _sessions[key] = Session(auth, context.clock)
     return _sessions[key]
 
 

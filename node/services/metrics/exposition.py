@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector
 from node.service import Metric, Service
 
 MOST = 20
-"""A tenant has 19 series, so a node has fewer than 500. Prometheus needs some kilobytes for each."""
+"""A tenant has 19 series, and some more if it uses the cache. So a node has about 500 at most."""
 OTHER = "other"
 Family = CounterMetricFamily | GaugeMetricFamily
 

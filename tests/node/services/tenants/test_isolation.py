@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import test_utils, web
 
 from node.client.client import Client, ProblemError
 from node.execution.isolation import TenantRules, roots_for
@@ -64,6 +65,26 @@ async def test_addresses_and_secrets_must_be_granted(node: RunningNode, owner: C
         await client.control("call", "run")
         errors = await until(lambda: client.errors("call"), "an error")
         assert "may not use the secret 'COMMON'" in errors[0].reason
+
+
+async def test_a_tenant_does_not_get_the_sign_in_of_another(node: RunningNode, owner: Client) -> None:
+    """The login needs no password, because only some may reach its address."""
+
+    async def answer(_: web.BaseRequest) -> web.Response:
+        return web.json_response({"token": "precious"})
+
+    async with (
+        test_utils.RawTestServer(answer) as login,
+        test_utils.RawTestServer(answer, host="127.0.0.2") as api,
+        Client([node.url], await create(owner, "sly", networks=["127.0.0.2"])) as client,
+    ):
+        auth = {"type": "login", "url": str(login.make_url("/")), "take": "token"}
+        spec = {
+            "source": {"plugin": "http", "url": str(api.make_url("/")), "auth": auth},
+            "sink": {"plugin": "discard"},
+        }
+        assert await error_of(owner, spec) is None
+        assert "networks+=127.0.0.1" in str(await error_of(client, spec))
 
 
 def test_a_tenant_gets_no_more_than_the_node_has() -> None:
