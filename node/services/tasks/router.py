@@ -97,7 +97,6 @@ class TaskRouter:
         submits = Submits(self._writes)
         return {
             "submit": submits.submit,
-            "submit_sinks": submits.submit_sinks,
             "control": controls.control,
             "belongs": reads.belongs,
             "task": reads.task,
@@ -232,21 +231,17 @@ class TaskRouter:
             groups = [group for one in specs for group in place([one.data], name=one.name)]
         arguments: dict[str, Any] = {
             "tenant": tenant, "key": key, "durability": durability, "force": force,
-            "origin": self.core.me, "roots": roots,
+            "origin": self.core.me, "roots": roots, "submissions": groups,
         }  # fmt: skip
-        if len(groups) == 1:
-            operation, arguments["submission"] = "submit", groups[0]
-        else:
-            operation, arguments["submissions"] = "submit_sinks", groups
         reserved = await self._reserve(tenant, groups)
         try:
-            answer = await self.ask_slot(groups[0].slot, operation, arguments, write=True)
+            answer = await self.ask_slot(groups[0].slot, "submit", arguments, write=True)
         except Refused as refused:
             self._host.quotas.release(tenant, 0 if refused.problem.state_changed else reserved)
             raise
         if not answer["created"]:
             self._host.quotas.release(tenant, reserved)
-        told = zip(answer.get("tasks", [answer.get("task")]), specs, strict=False)
+        told = zip(answer["tasks"], specs, strict=False)
         return Submitted(
             ids=[task for group in groups for task in group.ids],
             created=answer["created"],

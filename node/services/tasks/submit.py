@@ -28,15 +28,10 @@ class Submits:
         self.core, self.writes = writes.core, writes
 
     async def submit(self, arguments: dict[str, Any]) -> Any:
-        """Create the tasks of one group. The same request again changes nothing.
+        """Create all groups of tasks in one slot, or none. The same request again changes nothing.
 
-        Answers `{created, level, task}`: the number of disks, and the task if the group is a single task.
+        Answers `{created, level, tasks}`: the number of disks, and the task of each group that is a single task.
         """
-        answer = await self.submit_sinks({**arguments, "submissions": [arguments["submission"]]})
-        return {"created": answer["created"], "level": answer["level"], "task": answer["tasks"][0]}
-
-    async def submit_sinks(self, arguments: dict[str, Any]) -> Any:
-        """The same for several groups of one slot: all of them are created, or none. Answers their `tasks`."""
         self.writes.check_intake()
         submissions = msgspec.convert(arguments["submissions"], list[Submission], builtin_types=(bytes,))
         slot, facts, new, created = submissions[0].slot, list[FactOf](), list[Submission](), False

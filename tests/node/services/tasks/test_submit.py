@@ -48,7 +48,7 @@ class Pair:
         submission = msgspec.to_builtins(part, builtin_types=(bytes,))
         arguments = {
             "tenant": "t", "key": key, "origin": "ab"[at], "roots": {}, "durability": None, "force": False,
-            "submission": submission,
+            "submissions": [submission],
         }  # fmt: skip
         return await self.replicas[at].submits.submit(arguments)
 
@@ -96,7 +96,7 @@ async def test_an_accepted_request_that_lost_is_a_warning(tmp_path: Path, name: 
     async with pair(tmp_path, connected=False) as both:
         answers = await both.submit_both(name)
         assert [answer["created"] for answer in answers] == [True, True]
-        assert [answer["task"]["priority"] for answer in answers] == [5, 7]
+        assert [answer["tasks"][0]["priority"] for answer in answers] == [5, 7]
         assert [task.warnings for task in await both.read()] == [[], []]
         settle(*both.desks)
         tasks = await both.read()
