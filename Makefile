@@ -18,7 +18,7 @@ FUZZ_UPDATES ?= 1000000
 # Hundreds of processes start here: the code is compiled once, also where the environment says otherwise.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help demo test servers check docs sim sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page bench-tenants pictures fmt lock audit dist deploy-test
+.PHONY: help demo test servers check docs sim sim-day sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page bench-tenants pictures fmt lock audit dist deploy-test
 .PHONY: connectors bench-crawl bench-rates
 
 help:
@@ -31,6 +31,7 @@ help:
 	@echo "make bench-page  how soon the web page is ready with a million tasks"
 	@echo "make bench-rates  what a target sees of nodes that share its rate, under faults"
 	@echo "make sim    SEEDS=300 SEED=1 SECONDS=600 NODES=0 (0: 5 to 7): the simulator over the code that ships"
+	@echo "make sim-day  HOURS=24: the share of submits that three simulated nodes answer, with a fault a minute"
 	@echo "make sim-mutants  CAP=2000: plant each bug of the catalogue, and see the simulator find it"
 	@echo "make chaos  CHAOS_SECONDS=60: real nodes under load, killed, stopped, cut off, far apart, with full disks (needs root)"
 	@echo "make chaos-figures  how soon others go on after 50 kills"
@@ -90,6 +91,9 @@ bench-page: $(VENV)/ready
 
 sim: $(VENV)/ready
 	$(BIN)/python -m tests.sim.run --seed $(SEED) --seeds $(SEEDS) --nodes $(NODES) --seconds $(SECONDS) --processes $(WORKERS)
+
+sim-day: $(VENV)/ready
+	$(BIN)/python -m tests.sim.day $(or $(HOURS),24)
 
 sim-mutants: $(VENV)/ready
 	$(BIN)/python -m tests.sim.mutation --cap $(CAP) --processes $(WORKERS)
