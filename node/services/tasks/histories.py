@@ -22,6 +22,7 @@ from node.services.tasks.write import require_disks
 from node.spec.problems import InvalidSpec
 from sharding.ids import parse
 from state import facts as model
+from state import merge
 from state.snapshot import Kept
 from state.storage.archive import packed, unpacked
 
@@ -121,9 +122,12 @@ class Histories:
             {fact.key for fact in deleted.ledger.facts() if fact.key[0] not in "rpq"} if deleted else set()
         )
         if deleted is not None:
-            cancelled_at = history.task().desired.cancelled_at
+            task = history.task()
+            cancelled_at, request = task.desired.cancelled_at, task.next_request()
             history.ledger.unarchive(deleted.ledger.facts())
             self._wish(history, [0], "undelete", {"cancelled_at": cancelled_at, "paused": bool(paused)})
+            if request is not None and not task.cancelled(request):
+                self._continue(history, request)
         elif paused:
             self._wish(history, paused, "pause", {})
         facts = history.rewritten(self._core.writer, origin=arguments["origin"], roots=arguments["roots"])
@@ -133,10 +137,26 @@ class Histories:
         # Facts may travel in several envelopes. Those that let the task run come last.
         return sorted(new.values(), key=lambda fact: "wb".find(fact[1][0]))
 
-    def _wish(self, history: History, indices: list[int], kind: str, arguments: dict[str, Any]) -> None:
+    def _continue(self, history: History, request: merge.Request) -> None:
+        """If the deletion has cancelled this run, retry it. The end of a run cannot be undone."""
+        task = history.task()
+        run = task.facts.runs.get(request.run)
+        if run is None or (fact := merge.run_fact(run.facts)) is None or fact.state != "cancelled":
+            return
+        replays = request.kind == "letters"
+        kind, arguments = ("letters", request.arguments) if replays else ("retry", {"origin": request.run})
+        name = user_facts.run_name(
+            kind, task.tenant, f"{task.id}|{request.run}",
+            now_ms=wall_ms(), revision=task.desired.revision + 1, known=task.facts.runs,
+        )  # fmt: skip
+        self._wish(history, [0], kind, arguments, name)
+
+    def _wish(
+        self, history: History, indices: list[int], kind: str, arguments: dict[str, Any], run: str = ""
+    ) -> None:
         _, key, wish = user_facts.wish(
             history.ledger, history.id.batch, indices, kind,
-            writer=self._core.writer, key=uuid.uuid4().hex, now_ms=wall_ms(), arguments=arguments,
+            writer=self._core.writer, key=uuid.uuid4().hex, now_ms=wall_ms(), arguments=arguments, run=run,
         )  # fmt: skip
         history.ledger.unarchive([Kept(key, model.encode(wish))])
 

@@ -95,6 +95,15 @@ def test_a_run_over_a_range_continues_in_the_other_mesh(collect: Terminal) -> No
     assert collect.published("ranged") == list(range(5000))
 
 
+def test_a_run_continues_when_its_task_moves_back(collect: Terminal) -> None:
+    collect.submit("back", 5000, wait=False, limits={"rate": 20})
+    for here, there in (("lab", "far"), ("far", "lab"), ("lab", "far")):
+        assert "cancelled" not in collect(f"move back --context {here} --to {there}")
+    collect("set back rate=1000000 --context far")
+    collect("wait back --context far")
+    assert collect.published("back") == list(range(5000))
+
+
 def test_a_move_replaces_no_task(collect: Terminal) -> None:
     collect.submit("twice", 1, wait=False, schedule="0 0 1 1 *")
     collect("submit task.json --context far")
