@@ -23,8 +23,9 @@ def erase_in(store: Store, chain: Chain, sift: Sift, *, plan: bool) -> int:
     for first in chain.read():
         commit = first
         for part in first.parts:
-            name = part.file if store.has(part.file) else part.temp
-            found = sift(name, None) if part.records or store.has(name) else 0
+            # A publish may rename the part between two looks. The user may have taken it away.
+            name = next(filter(store.has, (part.file, part.temp, part.file)), "")
+            found = sift(name, None) if name else 0
             total += found
             if found and not plan:
                 commit = _rewritten(store, chain, commit, part, name, sift)

@@ -363,7 +363,11 @@ class FileSink:
 
     def _superseded(self) -> Permanent:
         self._discard()
-        return Permanent(f"run {self._context.run} was replaced by a newer one", code="superseded")
+        return Permanent(
+            f"run {self._context.run} was replaced by a newer one; if you have restored the task to an earlier time, "
+            "restore its sink too or choose another path",
+            code="superseded",
+        )
 
     # ---- erasing
 
@@ -379,7 +383,7 @@ class FileSink:
         shown: list[Marker] = []
         while not erasure.plan and (done := markers(store)) != shown:  # a run may be published meanwhile
             verdict, published, content = self._result(erasure.task, done)
-            if self._file and (shown or self._needs_file(content)):
+            if self._file and self._beside.has(self._file) and (count or shown or self._needs_file(content)):
                 while not self._beside.move(self._joined(published), self._file):
                     pass  # another node has tidied up
             self._reveal(part for chain in published for commit in chain for part in commit.parts)

@@ -25,7 +25,7 @@ from plugins.digits import to_json
 from plugins.erasure import Erasure
 from plugins.options import InvalidOption, about
 from plugins.redis.connection import Connection, RedisOptions, explained
-from plugins.redis.values import packed, text
+from plugins.redis.values import packed, text, texts
 from plugins.steps import Step, Steps
 
 if TYPE_CHECKING:
@@ -126,7 +126,11 @@ class RedisSink:
             pattern = _FIELD.sub("*", re.sub(r"[*?\[\\]", r"\\\g<0>", template))
             async for key in redis.scan_iter(pattern, count=1000, _type="hash"):
                 value = None if key.startswith(b"_collect:") else await redis.hget(key, erasure.field)
-                if value is not None and erasure.matches(text(value)):
+                if (
+                    value is not None
+                    and erasure.matches(text(value))
+                    and await _is_named(redis, key, template)
+                ):
                     found.add(key)
                     if not erasure.plan:
                         await redis.delete(key)
@@ -188,6 +192,13 @@ class RedisSink:
             for key, fields in writes:
                 pipeline.delete(key)
                 pipeline.hset(key, mapping=fields)
+
+
+async def _is_named(redis: Any, key: bytes, template: str) -> bool:
+    """Whether the fields of the hash give its key. The pattern of `user:{id}` also finds `user:7:cart`."""
+    fields = texts(await redis.hgetall(key))
+    name = _FIELD.sub(lambda match: fields.get(match[1], match[0]), template)
+    return name.lower() == text(key).lower()  # a key has True where its field has true
 
 
 def encoded(value: Any) -> bytes:

@@ -40,13 +40,13 @@ class Stored:
         self._kind = kind
         self._context = plugin_context(kind.Options(**options), roots=FolderRoots({"default": root}))
 
-    async def fill(self, run: str = "1", stream: str = "a", **mode: Any) -> None:
+    async def fill(self, run: str = "1", stream: str = "a", records: Any = RECORDS, **mode: Any) -> None:
         sink = self._kind()
         await sink.initialize(self._context)
         await sink.open(SinkContext(task="t", run=run, shard="0", **mode))
-        await sink.write(Batch(stream=stream, records=[dict(one) for one in RECORDS], start=None, end=1))
+        await sink.write(Batch(stream=stream, records=[dict(one) for one in records], start=None, end=1))
         await sink.commit(None, 1)
-        await sink.publish(RunSummary(task="t", run=run, shards=["0"], records=len(RECORDS)))
+        await sink.publish(RunSummary(task="t", run=run, shards=["0"], records=len(records)))
         await sink.shutdown()
 
     async def erase(self, field: str, *values: str, task: str = "t", **more: Any) -> Any:
@@ -104,6 +104,36 @@ async def test_an_interrupted_erasure_is_finished_by_the_next(
     assert (manifest["records"], manifest["erased"]) == (4, {"1": 2})
 
 
+async def test_one_file_is_erased_if_a_run_was_published_between_two_attempts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stored = Stored(JsonlSink, tmp_path, path="one.jsonl")
+    await stored.fill()
+    monkeypatch.setattr(FolderStore, "move", lambda *_: False)
+    with pytest.raises(Retryable):
+        await stored.erase("who", "zoë")
+    monkeypatch.undo()
+    await stored.fill("2", records=RECORDS[-1:])
+    assert await stored.erase("who", "zoë") == 2
+    assert "zoë".encode() not in _everything(tmp_path)
+
+
+async def test_a_file_that_was_taken_away_does_not_come_back(tmp_path: Path) -> None:
+    stored = Stored(JsonlSink, tmp_path, path="one.jsonl")
+    await stored.fill()
+    (tmp_path / "one.jsonl").unlink()
+    assert await stored.erase("at", before=NEW) == 1
+    assert not (tmp_path / "one.jsonl").exists()
+
+
+async def test_a_part_that_was_taken_away_does_not_stop_an_erasure(tmp_path: Path) -> None:
+    stored = Stored(JsonlSink, tmp_path, path="out")
+    await stored.fill("1")
+    await stored.fill("2")
+    (tmp_path / "out" / "1~0~start.jsonl").unlink()
+    assert await stored.erase("who", "zoë") == 2
+
+
 async def test_a_bucket(s3: str) -> None:
     bucket = Files(s3)
     stored = Stored(JsonlSink, path="s3://files/out/one.jsonl", s3=bucket.access)
@@ -127,7 +157,9 @@ async def test_hashes(redis: str) -> None:
     client: Any = Redis.from_url(f"{redis}/9", decode_responses=True)
     with client:
         stored = Stored(RedisSink, url=f"{redis}/9", hash="erased[x]:{id}")
-        await stored.check(lambda: map(client.hgetall, client.keys("erased*")))
+        client.hset("erased[x]:3:invoice", mapping={"id": 3, "at": OLD})  # of another program
+        await stored.check(lambda: map(client.hgetall, client.keys("erased*:?")))
+        assert client.exists("erased[x]:3:invoice")
 
 
 @pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")

@@ -7,6 +7,9 @@ import msgspec
 from node.config.setting import Setting
 from node.schema import Seconds
 
+SHORTEST = 3600.0
+"""Seconds for records. A shorter time is most likely a mistake in the unit, and would empty the sink."""
+
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """What is absent is kept. `tasks` counts from their end, `records` from the time in their `field`.
@@ -26,6 +29,10 @@ def _check(rule: Rule) -> None:
         raise ValueError('needs both records and field, such as {records = "90d", field = "created_at"}')
     if 0 in (rule.tasks, rule.dead_letters, rule.records):
         raise ValueError("0 would delete everything at once; to keep something for ever, leave it out")
+    if rule.records is not None and rule.records < SHORTEST:
+        raise ValueError(
+            'records must be at least "1h"; "6m" means minutes and 90 means seconds, so give days, such as "180d"'
+        )
 
 
 RULES: Setting[Rule | None] = Setting(

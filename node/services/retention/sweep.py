@@ -95,6 +95,8 @@ class Sweeps:
             done = Deletion(task=str(task), name=name, tenant=tenant, plan=order.plan or rule.plan)
             try:
                 await self._sweep(task, rule, order, done)
+                if rule.tasks and not (name and rule is rules.get(tenant) and self._adds(task)):
+                    await self._tasks(task, _since(rule.tasks), done)
             except Refused as refused:
                 done.problem = refused.problem.detail
             except (Rotten, OSError) as error:
@@ -135,8 +137,10 @@ class Sweeps:
                 await self._letters(reader, erasure, _since(rule.dead_letters), done)
                 if erasure.field and any(sink["plugin"] != "discard" for sink in reader.effective.spec.sink):
                     await self._records(reader, erasure, done)
-        if rule.tasks:
-            await self._tasks(first, _since(rule.tasks), done)
+
+    def _adds(self, first: TaskId) -> bool:
+        """Whether its runs add to each other. After a deletion, its next submit would replace all their records."""
+        return any(reader.effective.spec.mode != "full" for reader in self._readers(first))
 
     async def _records(self, reader: TaskReader, erasure: Erasure, done: Deletion) -> None:
         if erasure.before and reader.desired.deleted:  # it may have moved to a mesh with other rules
@@ -157,7 +161,9 @@ class Sweeps:
         """Also those that are no longer listed, because they were replayed."""
         task, facts = reader.id, reader.facts
         letters = (letter for run in facts.runs.values() for letter in run.letters.values())
-        ids = {one.id for one in letters if one.at_ms < since_ms or _holds(one, erasure)} - facts.erased
+        renames = bool(reader.effective.spec.transform or reader.effective.generation)
+        ids = {one.id for one in letters if one.at_ms < since_ms or _holds(one, erasure, renames=renames)}
+        ids -= facts.erased
         for some in () if done.plan else in_portions(sorted(ids), len, CHUNK_BYTES):
             key = model.key_of(
                 "x", task.batch, task.place, min(facts.runs), self._core.writer, uuid.uuid4().hex
@@ -196,9 +202,15 @@ def _since(kept: float | None) -> int:
     return 0 if kept is None else max(0, wall_ms() - int(kept * 1000))
 
 
-def _holds(letter: Letter, erasure: Erasure) -> bool:
-    """A letter may be a broken line, or a record before its transforms. Then a value counts wherever it stands."""
+def _holds(letter: Letter, erasure: Erasure, *, renames: bool) -> bool:
+    """A letter may be a broken line, or a record before its transforms. Then a value counts wherever it stands.
+
+    `renames`: the sink may know a field by another name than the letter does.
+    """
     if isinstance(letter.record, dict) and erasure.field in letter.record:
         return erasure.matches(letter.record[erasure.field])
     text = text_of(letter.record)
+    whole = isinstance(letter.record, dict) and "truncated" not in letter.record
+    if whole and not renames and erasure.field.rpartition(".")[2] not in text:
+        return False
     return any(re.search(rf"(?<![\w.@-]){re.escape(value)}(?![\w.@-])", text) for value in erasure.values)

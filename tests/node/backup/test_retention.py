@@ -75,6 +75,7 @@ def test_rules_delete_what_is_too_old(collect: Terminal) -> None:
     collected(collect, "aging")
     rule = "config set retention.default:aging"
     assert "needs both" in collect(rule + ' {records="1d"}', USAGE)
+    assert "minutes" in collect(rule + ' {records="6m",field="at"}', USAGE)
     collect(rule + ' {records="300d",field="at",tasks="1ms",dead_letters="1ms",plan=true}')
     assert counts(collect.json("retention")) == [(1, 2, 2)]
     collect(rule + ' {records="300d",field="at",tasks="1d",dead_letters="1d"}')
@@ -86,6 +87,22 @@ def test_rules_delete_what_is_too_old(collect: Terminal) -> None:
     collect("backup drill")
     collect("restore backup --identity key --task none --settings --yes --context far")
     assert "tasks" in collect("config get retention.default:aging --context far")
+
+
+def test_only_its_own_rule_deletes_a_task_with_a_cursor(collect: Terminal) -> None:
+    collect.submit("monthly", 3, tenant="slow")
+    collect.submit("once", 3, tenant="slow", mode=None, incremental=None)
+    for key, deleted in (("slow", "once"), ("slow:monthly", "monthly")):
+        collect(f'config set retention.{key} {{tasks="1ms"}}')
+        assert [one["name"] for one in collect.json("retention --tenant slow")] == [deleted]
+
+
+def test_an_erasure_leaves_dead_letters_that_have_the_value_in_another_field(collect: Terminal) -> None:
+    spec = task(collect.root, "stock") | {"sink": {"plugin": "csv", "path": "stock", "columns": ["n"]}}
+    (collect.root / "stock.jsonl").write_text('{"n": 1}\n{"n": 2, "boxes": 17}\n{"n": 3, "customer": 17}\n')
+    Path("task.json").write_text(json.dumps(spec))
+    collect("submit task.json --wait", PARTLY)
+    assert counts(collect.json("erase customer 17 --task stock --yes")) == [(0, 0, 1)]
 
 
 def on_disk(data: Path) -> bool:
