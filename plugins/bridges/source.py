@@ -252,7 +252,11 @@ def _start(context: CollectContext) -> Checkpoint:
     if context.resume is not None:
         return msgspec.convert(context.resume, Checkpoint)
     since = context.request.since
-    return Checkpoint() if since is None else Checkpoint(state=msgspec.convert(since.value, Checkpoint).state)
+    match None if since is None else since.value:
+        case [int(), str(state), int(), str(), bool()]:
+            return Checkpoint(state=state)
+        case own:  # none yet, or a user has set the state as the program prints it
+            return Checkpoint(state=to_json(own).decode())
 
 
 def read(line: bytes) -> Record | Rejected:

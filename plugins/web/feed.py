@@ -78,7 +78,7 @@ class FeedCollector:
         if context.resume is not None:  # the only batch is stored
             return
         since = context.request.since
-        seen = dict.fromkeys(since.value[0].split() if since else ())
+        seen = dict.fromkeys(_marks(since.value) if since else ())
         answer = await self._fetch()
         entries = {
             _hash([one["id"], one["updated"]]): one for one in await asyncio.to_thread(_entries, answer)
@@ -105,6 +105,16 @@ class FeedCollector:
 
     async def shutdown(self) -> None:
         """Nothing to release: the session belongs to the node."""
+
+
+def _marks(cursor: Any) -> list[str]:
+    match cursor:
+        case [str(marks)]:
+            return marks.split()
+    raise Permanent(
+        f"the cursor {cursor!r:.100} is no list of entries; put the earlier state back with `collect state set --file`",
+        code="options",
+    )
 
 
 def _entries(answer: Answer) -> list[Record]:

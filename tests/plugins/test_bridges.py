@@ -79,6 +79,7 @@ async def test_a_program_that_repeats_itself_gives_each_record_once(bridge: Brid
     for stored, batch in enumerate(batches, 1):
         assert ids(batches[:stored] + await read(source, batch.end)) == list(range(1, 9))
     assert ids(await read(source, since=batches[-1].end)) == [7, 8]
+    assert ids(await read(source, since=5)) == [6, 7, 8]  # from `collect state set`
 
 
 @pytest.mark.parametrize("later", [[9, 1, 2, 3], [3]])

@@ -236,6 +236,8 @@ async def test_a_feed_gives_new_and_changed_entries(site: Site) -> None:
         assert [record["id"] for record in records] == list(new)
         since = site.batches[-1].end
     assert site.unchanged == ["/"]
+    with pytest.raises(Permanent, match="collect state set"):
+        await site.read(FeedCollector, url=site.api.url("/"), since="2024-03-01")
 
 
 async def test_rss_keeps_the_contract(site: Site) -> None:

@@ -46,7 +46,7 @@ class Pair:
         (part,) = user_facts.group([raw], tenant="t", key=key, region="local", name=name, slots=8)
         self.id = part.ids[0]
         submission = msgspec.to_builtins(part, builtin_types=(bytes,))
-        arguments = {
+        arguments: dict[str, object] = {
             "tenant": "t", "key": key, "origin": "ab"[at], "roots": {}, "durability": None, "force": False,
             "submissions": [submission],
         }  # fmt: skip
