@@ -30,6 +30,8 @@ _FILE = (
 
 OF_A_NODE = ("cluster.key", "archive.sqlite")
 """A folder with these files is the data directory of a node. No task may enter it."""
+RESERVED = ("cluster.key", "node.toml")
+"""Names that no task may create. The first could close a root, and a node reads the second when it starts."""
 
 
 class Outside(PermissionError):
@@ -37,7 +39,7 @@ class Outside(PermissionError):
 
 
 class Folder:
-    """An open folder. No method follows a link. All raise OSError. Names have one part."""
+    """An open folder. No method opens anything through a link. All raise OSError. Names have one part."""
 
     def __init__(self, descriptor: int, private: Sequence[Path] = ()) -> None:
         self.descriptor = descriptor
@@ -63,11 +65,24 @@ class Folder:
             raise OSError(errno.EINVAL, "is not an ordinary file", name)
         if any(_same(path, found) for path in self._private):
             file.close()
-            raise Outside(errno.EACCES, "is a key of this node", name)
+            raise Outside(errno.EACCES, "belongs to this node", name)
         return file
+
+    def require_changeable(self, name: str) -> None:
+        """Raises Outside if the name is reserved, or leads to a private file."""
+        if name in RESERVED or self._is_private(name):
+            raise Outside(errno.EACCES, "belongs to this node", name)
+
+    def _is_private(self, name: str) -> bool:
+        try:
+            found = os.stat(name, dir_fd=self.descriptor)
+        except OSError:
+            return False
+        return any(_same(path, found) for path in self._private)
 
     def folder(self, name: str, *, make: bool = False) -> "Folder":
         if make:
+            self.require_changeable(name)
             with contextlib.suppress(FileExistsError):
                 os.mkdir(name, dir_fd=self.descriptor)
                 os.fsync(self.descriptor)
@@ -88,7 +103,7 @@ class Folder:
 class Tree:
     """A root and everything below it. Paths are relative to it. All methods raise OSError.
 
-    `private`: files that cannot be opened.
+    `private`: files that cannot be opened or replaced.
     """
 
     def __init__(self, root: Path, private: Sequence[Path] = ()) -> None:

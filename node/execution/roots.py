@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from plugins.api import Permanent
-from plugins.tree import Tree, of_a_node
+from plugins.tree import RESERVED, Tree, of_a_node
 
 if TYPE_CHECKING:
     from node.config.config import Config
@@ -54,7 +54,11 @@ class FolderRoots:
         """
         root, relative = split(path)
         real = _inside(self._folder(path), relative, root)
-        if real in {private.resolve() for private in self.private} or of_a_node(real):
+        if (
+            real.name in RESERVED
+            or real in {private.resolve() for private in self.private}
+            or of_a_node(real)
+        ):
             raise _refusal(f"path {path!r}: belongs to a node, so tasks cannot use it; use another folder")
         return real
 
@@ -81,9 +85,10 @@ class FolderRoots:
 
 
 def roots_of(config: "Config") -> FolderRoots:
-    """The roots of a node with this configuration. The keys of its API, mesh and stores are closed to tasks."""
+    """The roots of a node with this configuration. Its node.toml and all its keys are closed to tasks."""
     passwords = (store.password_file for store in config.stores.values())
     keys = (
+        config.source,
         *passwords,
         config.http.token_file,
         config.http.tls_key,

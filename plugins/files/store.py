@@ -181,6 +181,8 @@ class FolderStore:
         while True:
             folder, last = self._at(name)
             target, new = self._at(to, make=True)
+            folder.require_changeable(last)
+            target.require_changeable(new)
             try:
                 os.rename(last, new, src_dir_fd=folder.descriptor, dst_dir_fd=target.descriptor)
             except FileNotFoundError:

@@ -1,0 +1,43 @@
+"""The configuration and the keys of a node are closed to tasks, even if they lie in a root."""
+
+from pathlib import Path
+
+import pytest
+
+from node.config.config import load
+from node.execution.roots import FolderRoots, roots_of
+from plugins.api import Permanent
+from plugins.files.store import FolderStore
+from plugins.tree import Outside
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> FolderStore:
+    (tmp_path / "token.txt").write_text("the token of the owner")
+    (tmp_path / "node.toml").write_text('[http]\ntoken_file = "token.txt"')
+    return FolderStore(roots_of(load(None, {}, {}, cwd=tmp_path)), "")
+
+
+def test_no_sink_replaces_a_key(store: FolderStore, tmp_path: Path) -> None:
+    with pytest.raises(Outside):
+        store.move(store.aside(b"the token of a thief"), "token.txt")
+    assert (tmp_path / "token.txt").read_text() == "the token of the owner"
+
+
+def test_no_sink_replaces_the_link_to_a_key(store: FolderStore, tmp_path: Path) -> None:
+    (tmp_path / "token.txt").symlink_to((tmp_path / "token.txt").rename(tmp_path / "mounted"))
+    with pytest.raises(Outside):
+        store.move(store.aside(b"the token of a thief"), "token.txt")
+
+
+def test_no_task_reads_the_configuration(store: FolderStore) -> None:
+    with pytest.raises(Outside):
+        store.read("node.toml")
+
+
+@pytest.mark.parametrize("name", ["node.toml", "cluster.key"])
+def test_no_task_creates_the_files_of_a_node(name: str, tmp_path: Path) -> None:
+    with pytest.raises(Permanent, match="belongs to a node"):
+        FolderRoots({"default": tmp_path}).resolve(name)
+    with pytest.raises(Outside):
+        FolderStore(FolderRoots({"default": tmp_path}), name).make_folder("")
