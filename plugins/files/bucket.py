@@ -18,6 +18,7 @@ from plugins.tree import fixed, is_pattern, matches
 
 if TYPE_CHECKING:
     from obstore import ObjectMeta
+    from obstore.store import ClientConfig
 
 SCHEME = "s3://"
 _REGION = "us-east-1"
@@ -59,6 +60,26 @@ async def check_network(context: PluginContext, options: S3) -> None:
         )
 
 
+def _only(url: str) -> "ClientConfig":
+    """Options that keep all requests at this store.
+
+    obstore follows every redirect, also to a refused address, and has no option against that. So the store becomes the
+    proxy for all other hosts. A proxy from the environment stays, and must guard the network itself.
+    """
+    from urllib.request import getproxies, proxy_bypass
+
+    parts = urlsplit(url)
+    host, plain = parts.hostname or "", parts.scheme == "http"
+    if getproxies().keys() & {parts.scheme, "all"} and not proxy_bypass(host):
+        return {"allow_http": plain}
+    # An exclusion also covers the names below the host. Only TLS proves that they belong to the store.
+    return {
+        "allow_http": plain,
+        "proxy_url": f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}",
+        "proxy_excludes": "" if plain else host,
+    }
+
+
 class Bucket:
     """A connection. `name`: the bucket. `store`: what the functions of obstore want."""
 
@@ -77,12 +98,13 @@ class Bucket:
                 "expires_at": None,
             }
             keys = {"credential_provider": lambda: found}
+        keys["aws_endpoint_url_s3"] = options.url  # the variable of this name counts more than `endpoint`
         self.store = S3Store(
             self.name,
             endpoint=options.url,
             region=options.region,
             client_options={
-                "allow_http": True,
+                **_only(options.url),
                 "timeout": timedelta(seconds=60),
                 "connect_timeout": timedelta(seconds=10),
             },

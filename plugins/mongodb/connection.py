@@ -1,5 +1,6 @@
 """Connects to MongoDB, and turns the driver's errors into errors that tell a user what to do."""
 
+import asyncio
 import contextlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any
@@ -14,6 +15,7 @@ from plugins.options import InvalidOption, Secret, about, check_driver_url, near
 if TYPE_CHECKING:
     from pymongo import AsyncMongoClient
     from pymongo.asynchronous.collection import AsyncCollection
+    from pymongo.server_description import ServerDescription
 
     Collection = AsyncCollection[dict[str, Any]]
 
@@ -56,6 +58,7 @@ class Mongo:
         self._options = options
         self._network = network
         self._client: AsyncMongoClient[dict[str, Any]] | None = None
+        self._checks: dict[tuple[str, int | None], asyncio.Task[None]] = {}
 
     async def client(self) -> "AsyncMongoClient[dict[str, Any]]":
         if self._client is None:
@@ -63,19 +66,32 @@ class Mongo:
             from pymongo.asynchronous.uri_parser import parse_uri
 
             given = await parse_uri(self._options.url)
-            for host, port in given["nodelist"]:
-                if self._network is not None and port is not None:
-                    await self._network.check_host(host, port)
+            for address in given["nodelist"] if self._network else ():
+                await self._check(address)
             defaults: dict[str, Any] = {
                 "appname": "collect-node",
                 "connectTimeoutMS": PATIENCE,
                 "serverSelectionTimeoutMS": PATIENCE,
                 "w": "majority",
                 "journal": True,
+                "server_selector": self._allowed if self._network else None,
             }
             own = {name: value for name, value in defaults.items() if name not in given["options"]}
             self._client = AsyncMongoClient(self._options.url, password=self._options.password, **own)
         return self._client
+
+    def _check(self, address: tuple[str, int | None]) -> asyncio.Task[None]:
+        assert self._network is not None
+        if address not in self._checks:
+            self._checks[address] = asyncio.create_task(self._network.check_host(address[0], address[1] or 0))
+        return self._checks[address]
+
+    def _allowed(self, servers: "list[ServerDescription]") -> "list[ServerDescription]":
+        """A server can name any host as a member of its replica set. The driver asks again while this list is empty."""
+        checked = [server for server in servers if self._check(server.address).done()]
+        for server in checked:
+            self._check(server.address).result()
+        return checked
 
     async def collection(self) -> "Collection":
         return (await self.client()).get_default_database()[self._options.collection]
@@ -100,6 +116,9 @@ class Mongo:
         client, self._client = self._client, None
         if client is not None:
             await client.close()
+        checks, self._checks = self._checks, {}
+        for check in checks.values():
+            check.cancel()
 
 
 @contextlib.contextmanager

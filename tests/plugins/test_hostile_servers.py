@@ -1,0 +1,61 @@
+"""A server that a task may reach must not lead it to a server that it may not reach."""
+
+import asyncio
+import contextlib
+import gc
+
+import pytest
+from aiohttp import web
+from msgspec.structs import replace
+
+from plugins.api import CollectError, Permanent
+from plugins.files.bucket import S3, BucketFiles
+from plugins.mongodb.source import MongoCollector
+from plugins.testing import plugin_context
+from tests.plugins.http_server import always, serving
+
+
+async def test_a_bucket_cannot_redirect_to_another_server() -> None:
+    async with serving() as store, serving() as inner:
+        inner.handler = always(lambda: web.Response(text="private"))
+        store.handler = always(lambda: web.Response(status=307, headers={"Location": inner.url()}))
+        files = BucketFiles("s3://b/x.csv", S3(endpoint=store.url("", "localhost")))
+        with contextlib.suppress(CollectError):
+            await asyncio.to_thread(files.find)
+        assert store.asked
+        assert not inner.asked
+
+
+@pytest.mark.parametrize("variable", ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"])
+async def test_a_task_does_not_get_the_store_of_the_backup(
+    variable: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving() as store, serving() as backup:
+        store.handler = backup.handler = always(lambda: web.Response(status=403))
+        monkeypatch.setenv(variable, backup.url(""))
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", "node")
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "key")
+        with pytest.raises(Permanent):
+            await asyncio.to_thread(BucketFiles("s3://b/x.csv", S3(endpoint=store.url(""))).find)
+        assert not backup.asked
+        assert "Authorization" not in store.asked[0].headers
+        assert store.asked[0].headers["Host"] == f"127.0.0.1:{store.server.port}"
+
+
+class OnlyLocalhost:
+    async def check_host(self, host: str, _port: int, /) -> None:
+        if host != "localhost":
+            raise Permanent(f"{host} is refused", code="network")
+
+
+@pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
+async def test_the_members_that_a_replica_set_names_are_checked(mongodb: str) -> None:
+    options = MongoCollector.Options(url=mongodb.replace("127.0.0.1", "localhost") + "/shop", collection="a")
+    source = MongoCollector()
+    await source.initialize(replace(plugin_context(options), network=OnlyLocalhost()))
+    try:
+        with pytest.raises(Permanent, match=r"127\.0\.0\.1 is refused"):
+            await source.check()
+    finally:
+        await source.shutdown()
+    gc.collect()  # the driver may forget a socket, which must not fail a later test
