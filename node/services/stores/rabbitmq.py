@@ -83,7 +83,7 @@ class Broker:
                     rpc.me, "create", {"task": _task(message), "key": _key(message)}, timeout=PATIENCE
                 )
             except Refused as refused:
-                if refused.problem.status > 500 or refused.retry_after is not None:
+                if _passes_soon(refused):
                     await asyncio.sleep(PAUSE)
                     await channel.basic_nack(message.delivery_tag, requeue=True)
                     continue
@@ -132,6 +132,13 @@ async def _watch(channel: Any) -> None:
     """Returns when no more messages can come."""
     while channel.consumers and not channel.is_closed:
         await asyncio.sleep(PAUSE)
+
+
+def _passes_soon(refused: Refused) -> bool:
+    """Whether the message should wait. It blocks those behind it, so it must not wait for the next day of a tenant."""
+    if refused.problem.status == 429 and refused.problem.errors:
+        return any(item.value == "submit_rate" for item in refused.problem.errors)
+    return refused.problem.status > 500 or refused.retry_after is not None
 
 
 def _task(message: DeliveredMessage) -> Any:

@@ -25,6 +25,7 @@ from node.services.stores import mirror, service
 from node.services.stores.rows import LETTERS, RUNS, TASKS
 from plugins.api import Permanent
 from tests.node.running import local_config, over, ready, token_of
+from tests.node.services.tenants.conftest import create
 from tests.plugins.databases import Base
 from tests.plugins.queues import Queue
 
@@ -235,6 +236,11 @@ async def test_tasks_from_a_queue_and_events_outlast_an_outage(rabbitmq: str, tm
             about = (await asyncio.wait_for(refused.get(), 120)).header.properties
             assert about.message_id == "2"
             assert json.loads(about.headers["problem"])["errors"][0]["pointer"] == "/priority"
+
+            await create(client, "spent", records_per_day=0)  # it must not block the queue until midnight
+            await put(json.dumps({**SMALL, "tenant": "spent"}).encode())
+            about = (await asyncio.wait_for(refused.get(), 120)).header.properties
+            assert json.loads(about.headers["problem"])["status"] == 429
 
 
 @pytest.mark.parametrize(
