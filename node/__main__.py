@@ -13,6 +13,8 @@ from pathlib import Path
 from node.cli.node_flags import JOIN, Flags, join_token, parse, run_setup, without_token
 from node.config.config import Config, ConfigError, load
 
+AS_ROOT = "this node runs as root, so its plugins and programs can do anything on this host; give it a user of its own"
+
 
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the console script. Exit codes: 0 after an orderly stop, 1 after a failure, 2 when
@@ -94,6 +96,8 @@ def _run(config: Config, flags: Flags) -> int:
 
 
 async def _serve(config: Config, token: str | None, *, salvage: bool) -> int:
+    import structlog
+
     from node.app import NO_FILES, App
     from node.tuning import freeze_loaded
 
@@ -114,6 +118,8 @@ async def _serve(config: Config, token: str | None, *, salvage: bool) -> int:
     sys.stdout.flush()
     if "default" not in config.roots:
         print(NO_FILES, file=sys.stderr)
+    if os.geteuid() == 0:
+        structlog.get_logger().warning(AS_ROOT)
     tell_manager("READY=1")
     await stop.wait()
     tell_manager("STOPPING=1")
