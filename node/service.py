@@ -92,6 +92,8 @@ class Host:
     notices: Callable[[], Iterable[str]]
     plugin_counts: Callable[[], Mapping[str, Mapping[str, int]]]
     """Plugin -> what it counts -> the sum since this node started."""
+    limit_memory: Callable[[int], None]
+    """Sets the most bytes that a worker may use."""
     plugins_of: Callable[[Job], JobPlugins]
     """The plugins of a task, for work outside of its runs."""
     quotas: Quotas = dataclasses.field(default_factory=Quotas)

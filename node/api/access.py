@@ -64,7 +64,7 @@ class TokenBearers:
                     connection.transport.abort()
 
 
-REMEDY = "An admin makes another with `collect access create NAME`"
+REMEDY = "An admin makes another with `collect access create NAME`. After `collect login`, sign in again"
 
 
 def require_role(caller: Caller, route: Route) -> None:

@@ -205,6 +205,10 @@ class Runner:
         """The counters of all plugins since the start: plugin -> name -> sum."""
         return self._tally.snapshot()
 
+    def limit_memory(self, most: int) -> None:
+        """End each worker that uses more bytes."""
+        self._pool.memory = most
+
     def processes(self) -> list[int]:
         """The process ids of the workers."""
         return self._pool.processes()

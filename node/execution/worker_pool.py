@@ -201,7 +201,7 @@ class Worker(asyncio.Protocol):
         if used.rss - getattr(used, "shared", 0) > memory:
             self._cause = (
                 f"it used more memory than resources.worker_memory = {memory >> 20} MiB; lower limits.batch_bytes or "
-                "the size options of the task, or raise worker_memory in node.toml"
+                "the size options of the task, or raise worker_memory in node.toml or in `collect config`"
             )
             self._process.kill()
 

@@ -147,6 +147,7 @@ async def host_of(
                 notices=tuple,
                 plugins_of=cast(Any, None),  # a desk runs no plugins
                 plugin_counts=dict,
+                limit_memory=lambda _: None,
             )
         finally:
             await driver.close()

@@ -53,9 +53,9 @@ async def main(folder: Path) -> None:
         await measure("start")
         await measure("all is well")
         for name in "abc":
-            mesh.net.cut(name, "abc".replace(name, ""))
+            await asyncio.to_thread(mesh.net.cut, name, "abc".replace(name, ""))  # the target must not stall
             await measure(f"{name} is cut off")
-            mesh.net.heal()
+            await asyncio.to_thread(mesh.net.heal)
             await measure("healed")
         for node in mesh.nodes:
             await node.kill()

@@ -1,1 +1,1 @@
-"""What tasks may use: places on each node, and requests to a target."""
+"""What tasks may use: places and memory on each node, and requests to a target."""

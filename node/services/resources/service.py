@@ -3,9 +3,10 @@
 from collections.abc import Iterable, Sequence
 
 from node.config.setting import Setting
+from node.config.values import LEAST_MEMORY
 from node.execution.shared_rate import rate_name
 from node.problems import refuse
-from node.schema import Count
+from node.schema import Count, Volume
 from node.service import Host, Metric, Service
 from node.services.resources.rates import RATES, SharedRates
 from node.spec.effective import decode_spec
@@ -21,8 +22,22 @@ NODE_CONCURRENCY: Setting[int | None] = Setting(
 )
 
 
+def _enough(memory: int) -> None:
+    if memory < LEAST_MEMORY:
+        raise ValueError(f'must be at least {LEAST_MEMORY >> 20} MiB, such as "2GiB"')
+
+
+MEMORY: Setting[int | None] = Setting(
+    "limits.worker_memory",
+    Volume,
+    None,
+    "The most memory that a worker may use. It cannot exceed `resources.worker_memory` of a node.",
+    check=_enough,
+)
+
+
 class Resources(Service):
-    settings = (CONCURRENCY, NODE_CONCURRENCY, RATES)
+    settings = (CONCURRENCY, NODE_CONCURRENCY, MEMORY, RATES)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
@@ -52,3 +67,5 @@ class Resources(Service):
         most = settings.get(NODE_CONCURRENCY, self.host.config.node.name) or settings.get(CONCURRENCY)
         own = core.config.concurrency if "collect" in self.host.config.node.roles else 0
         core.executor.concurrency = min(most or own, own)
+        memory = self.host.config.resources.worker_memory
+        self.host.limit_memory(min(settings.get(MEMORY) or memory, memory))

@@ -65,6 +65,13 @@ def test_a_plugin_hears_of_its_own_settings(mesh: RunningNode, capsys: Capture) 
     assert mesh.run(heard()) == "inbox"
 
 
+def test_the_memory_of_workers_is_lowered_but_not_raised(mesh: RunningNode, capsys: Capture) -> None:
+    runner: Any = mesh.app.driver._jobs
+    for text, most in (("256MiB", 256 << 20), ("100TiB", mesh.app.config.resources.worker_memory)):
+        config(capsys, "set", "limits.worker_memory", text)
+        assert runner._pool.memory == most
+
+
 def test_submits_are_refused_with_the_reason(capsys: Capture) -> None:
     Path("task.toml").write_text('source.plugin = "bench"\nsink.plugin = "discard"')
     config(capsys, "set", "tasks.refuse", "we move the database")

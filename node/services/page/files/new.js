@@ -50,7 +50,7 @@ const buttons = () => h('div.actions', null,
 
 const choice = (name, kind) => {
   const plugins = known.plugins.filter((plugin) => plugin.kind === kind && !plugin.error);
-  const first = plugins.find((plugin) => plugin.options.required?.length) ?? plugins[0];
+  const first = plugins.find((plugin) => plugin.name === 'csv') ?? plugins[0];
   const options = h('div.stack');
   const choose = (chosen) => {
     const plugin = plugins.find((each) => each.name === chosen);
