@@ -93,7 +93,9 @@ async def test_what_is_broken_and_why_and_run_again(node: RunningNode, tab: Tab)
 @BROWSER
 async def test_tasks_are_found_marked_paused_and_resumed(node: RunningNode, tab: Tab) -> None:
     await tab.evaluate("location.hash = '#/tasks?name=*o*&sort=name'")
-    await tab.sees("hostile")
+    async with asyncio.timeout(90):  # the overview names these tasks too
+        while not await tab.evaluate("!!document.querySelector('[aria-label=\"Mark hostile\"]')"):
+            await asyncio.sleep(0.1)
     assert "aside" not in await tab.text()
     await tab.evaluate("document.querySelector('[aria-label=\"Mark hostile\"]').click()")
     await tab.sees("1 marked")

@@ -31,6 +31,8 @@ TTL = 4.0
 """Seconds of the lock. No request is sent for about so long after its holder has died."""
 AHEAD = 1.0
 """Seconds for which turns are given in advance. A new rate counts after so long."""
+USED = 0.975
+"""Of a rate. Requests reach a target less evenly than their turns are given: see `make bench-rates`."""
 OWNER = "_rates"
 """The tenant of the locks. No real tenant has such a name."""
 
@@ -84,7 +86,7 @@ class SharedRates:
         rate, turns = self.rate(key), self.turns.setdefault(key, Turns())
         if turns.until < now + TTL - AHEAD and (turns.renewal is None or turns.renewal.done()):
             turns.renewal = asyncio.create_task(self._lock(key, turns))
-        return (*turns.take(arguments["amount"], rate, now), 1 / rate)
+        return (*turns.take(arguments["amount"], rate * USED, now), 1 / rate)
 
     async def _lock(self, key: str, turns: Turns) -> None:
         asked, name = boottime(), self._host.config.node.name
