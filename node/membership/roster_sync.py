@@ -51,15 +51,13 @@ SendTo = Callable[[NodeId, bytes], None]
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """From any member to another, every few seconds.
 
-    Answered by `Entries` for each bucket that differs, by `KeyNews`, and by `TicketNews` and `RecordNews` for the
-    commons that differ. `generation`: -1 from a version without join tokens and replaceable keys. `commons`: name ->
-    digest, except for the join tokens.
+    Answered by `Entries` for each bucket that differs, by `KeyNews`, and by `RecordNews` for the commons that differ.
+    `generation`: of the cluster key; -1 if the offer covers the roster only. `commons`: name -> digest.
     """
 
     digests: tuple[bytes, ...]
     generation: int = -1
     key: bytes = b""
-    tickets: bytes = b""
     commons: dict[str, bytes] = {}
 
 
@@ -72,12 +70,6 @@ class Entries(msgspec.Struct, frozen=True, array_like=True, tag=2):
     bucket: int = -1
 
 
-class TicketNews(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Changed token records, sent to all; or all of them, sent to a member whose digest differs."""
-
-    tickets: msgspec.Raw
-
-
 class KeyNews(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The cluster key and the revocation list, sent to members with an older key. Not answered."""
 
@@ -86,13 +78,13 @@ class KeyNews(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class RecordNews(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Like `TicketNews`, for the other commons. Versions before these ignore it."""
+    """Changed records of the commons, sent to all; or all records of one kind, sent to a member whose digest differs."""
 
     name: str
     records: msgspec.Raw
 
 
-Message = Offer | Entries | TicketNews | KeyNews | RecordNews
+Message = Offer | Entries | KeyNews | RecordNews
 _encode = msgspec.msgpack.Encoder().encode
 _messages: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
@@ -114,7 +106,7 @@ class Exchange:
     ) -> None:
         self._roster = roster
         self._lives = lives
-        self._commons = {each.name: each for each in commons}
+        self._commons = {each.name: each for each in (tickets, *commons) if each is not None}
         self._tickets = tickets
         self._ring = ring
 
@@ -124,7 +116,7 @@ class Exchange:
             return _encode(Offer(digests))
         generation = self._ring.current.generation
         commons = {name: each.digest(now) for name, each in self._commons.items()}
-        return _encode(Offer(digests, generation, self._ring.digest(), self._tickets.digest(now), commons))
+        return _encode(Offer(digests, generation, self._ring.digest(), commons))
 
     def news(self, ids: Iterable[NodeId]) -> list[bytes]:
         """Return messages with the entries of `ids`."""
@@ -155,12 +147,8 @@ class Exchange:
             case Entries():
                 changed = self.take(message.entries, sender)
                 return self._lacking(message), changed
-            case TicketNews():
-                return self._ticketed(message, now)
             case RecordNews():
-                if message.name in self._commons:
-                    self._commons[message.name].merge(message.records, now)
-                return [], frozenset()
+                return self._merge_records(message, now)
             case KeyNews():
                 changed = self.take(message.revoked, sender)
                 if self._ring is not None:
@@ -193,18 +181,17 @@ class Exchange:
         if offer.key != self._ring.digest():
             mine = self._ring.current.generation
             answers += self.key_news() if mine >= offer.generation else [self.offer(now)]
-        if offer.tickets != self._tickets.digest(now):
-            answers += record_news(self._tickets, self._tickets.all(now))
         for name, digest in offer.commons.items():
             commons = self._commons.get(name)
             if commons is not None and commons.digest(now) != digest:
                 answers += record_news(commons, commons.all(now))
         return answers
 
-    def _ticketed(self, message: TicketNews, now: float) -> tuple[Sequence[bytes], frozenset[NodeId]]:
-        if self._tickets is None:
+    def _merge_records(self, message: RecordNews, now: float) -> tuple[Sequence[bytes], frozenset[NodeId]]:
+        commons = self._commons.get(message.name)
+        changed = [] if commons is None else commons.merge(message.records, now)
+        if commons is not self._tickets:
             return [], frozenset()
-        changed = self._tickets.merge(message.tickets, now)
         late = [node for ticket in changed for node in sorted(ticket.surplus)]
         revoked = frozenset(node for node in late if self._revoke_late(node))
         return self.news(revoked), revoked
@@ -246,8 +233,6 @@ class Exchange:
 def record_news(commons: Commons[R], records: Sequence[R]) -> list[bytes]:
     """Return messages with these records."""
     pieces = [msgspec.Raw(_encode(piece)) for piece in _pieces(records)]
-    if isinstance(commons, Tickets):
-        return [_encode(TicketNews(piece)) for piece in pieces]
     return [_encode(RecordNews(commons.name, piece)) for piece in pieces]
 
 

@@ -295,7 +295,7 @@ def test_a_revoked_node_cannot_undo_its_revocation() -> None:
     assert told.roster.revoked() == []
 
 
-def test_a_version_without_tickets_is_sent_none() -> None:
+def test_an_offer_of_the_roster_alone_gets_no_tokens() -> None:
     old, new = Exchange(Roster()), Side([])
     new.tickets.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
     new.ring.rotate()
