@@ -42,6 +42,8 @@ from plugins.registry import Registry
 
 log = get_logger(__name__)
 
+CANCEL_AGAIN = 15.0  # seconds that a cancelled coroutine has to clean up
+
 SubmitCheck = Callable[[str, Sequence[bytes]], Awaitable[None]]
 """(tenant, canonical specs): raises Refused for tasks that may not be submitted now."""
 
@@ -161,9 +163,12 @@ class Background:
         self._tasks.append(task)
 
     async def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        """Cancel until all have ended: `asyncio.wait_for` in a driver may swallow a cancellation in Python 3.11."""
+        running = set(self._tasks)
+        while running:
+            for task in running:
+                task.cancel()
+            _, running = await asyncio.wait(running, timeout=CANCEL_AGAIN)
 
 
 def _log_failure(task: asyncio.Task[Any]) -> None:
