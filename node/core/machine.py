@@ -107,7 +107,7 @@ class Core:
             self.table,
             sharded=sharded,
             executor=self.executor,
-            keeper=self.leases.keeper,
+            slot_leases=self.leases.slot_leases,
         )
         self.replication_lag = ReplicationLag(self.replicator)
         self.listeners: list[Callable[[int, list[Change], Writer], None]] = []

@@ -482,11 +482,11 @@ def _region_unreachable(work: LiveTask) -> str:
 
 def _lease_missing(core: Core, slot: int) -> str | None:
     leases = core.leases
-    if leases.keeper.left(slot, leases.now) > 0:
-        if leases.keeper.clear(slot, leases.live, leases.now):
+    if leases.slot_leases.left(slot, leases.now) > 0:
+        if leases.slot_leases.clear(slot, leases.live, leases.now):
             return None
         return "paused: an unreachable node may still run a part of it; it continues when that node must have stopped"
-    last = leases.keeper.last(slot)
+    last = leases.slot_leases.last(slot)
     if last is None or not last.ready:
         return "waiting for the lease of its slot"
     if last.grant is not None and not last.silent:

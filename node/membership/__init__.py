@@ -4,7 +4,7 @@
     swim_driver.py   connects the pure SWIM machine of `gossip` to sockets, timer and disk
     timer.py         a timer that detects its own lateness; the heartbeat of the main loop
     roster_sync.py   keeps roster, commons and cluster key equal on all members
-    admission.py     an operator's actions: tokens, revocations, rotation of the cluster key
+    enrollment.py    an operator's actions: tokens, revocations, rotation of the cluster key
     bootstrap.py     decides at startup whether to found a mesh, join one, resume or refuse
     join_client.py   says hello at other nodes' join sockets
     join_server.py   the join protocol; admits newcomers to the roster

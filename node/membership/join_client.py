@@ -92,7 +92,7 @@ async def redeem(
     failure = JoinFailed(JoinReason.UNREACHABLE, "the join token names no address")
     for address in token.addresses:
         try:
-            hello = Hello(VERSION, me, ticket=token.secret)
+            hello = Hello(VERSION, me, join_token=token.secret)
             answer = await _send_hello(context, address, (pair, token.server_key), hello, within)
             key = unpack_cluster_key(answer.key)
         except JoinFailed as error:

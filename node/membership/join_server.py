@@ -28,7 +28,7 @@ import msgspec
 import zmq
 from structlog import get_logger
 
-from node.security.join_tokens import JoinTokenRecord, TicketRefused, Tickets
+from node.security.join_tokens import JoinTokenRecord, JoinTokenRefused, JoinTokens
 from node.security.keyring import KeyRing
 from node.security.roster import BadRoster, Entry, Roster
 from node.transport.base import Inlet, SyncContext
@@ -39,14 +39,14 @@ VERSION = 1
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """From a node that wants to join, to any member's join socket. `ticket`: the secret of a one-time
+    """From a node that wants to join, to any member's join socket. `join_token`: the secret of a one-time
     token, instead of `proof`.
     """
 
     version: int
     entry: Entry
     proof: bytes = b""
-    ticket: bytes = b""
+    join_token: bytes = b""
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -82,7 +82,7 @@ class JoinReason(enum.StrEnum):
     VERSION = "version"
     REVOKED = "revoked"
     REFUSED = "refused"
-    TICKET = "token"
+    TOKEN = "token"  # noqa: S105 -- a reason, not a secret
 
 
 class JoinFailed(Exception):
@@ -107,7 +107,7 @@ class JoinRecords:
 
     ring: KeyRing
     roster: Roster
-    tickets: Tickets
+    join_tokens: JoinTokens
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -179,7 +179,7 @@ class JoinServer:
         hello = self._checked(str(frame.get("User-Id")).encode(), frame.bytes)
         if isinstance(hello, Refusal):
             self._reply(route, hello)
-        elif not hello.ticket:
+        elif not hello.join_token:
             self._reply(route, self._enter(hello.entry))
         elif len(self._redeeming) >= MAX_REDEEMING:
             self._reply(route, Refusal(JoinReason.REFUSED, "too many nodes are joining at once: try again"))
@@ -213,7 +213,7 @@ class JoinServer:
         if hello.entry.public_key != public_key:
             return Refusal(JoinReason.REFUSED, "the hello names another key than its connection uses")
         proof = self._records.ring.current.proof(public_key)
-        if not hello.ticket and not hmac.compare_digest(hello.proof, proof):
+        if not hello.join_token and not hmac.compare_digest(hello.proof, proof):
             return Refusal(
                 JoinReason.WRONG_KEY, "the hello does not prove that its sender has the key of this mesh"
             )
@@ -248,11 +248,11 @@ class JoinServer:
         """
         records, node = self._records, hello.entry.id
         try:
-            ticket = records.tickets.redeem(hello.ticket, node, time.time())
-        except (TicketRefused, BadRoster) as error:
-            self._reply(route, Refusal(JoinReason.TICKET, str(error)))
+            join_token = records.join_tokens.redeem(hello.join_token, node, time.time())
+        except (JoinTokenRefused, BadRoster) as error:
+            self._reply(route, Refusal(JoinReason.TOKEN, str(error)))
             return
-        self._hooks.on_redeemed(ticket)
+        self._hooks.on_redeemed(join_token)
         answer = self._enter(hello.entry)
         if isinstance(answer, Welcome):
             answer = msgspec.structs.replace(answer, key=records.ring.current.packed())

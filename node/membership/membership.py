@@ -19,7 +19,7 @@ from gossip.effects import Changed, Conflict, Retire, SetMeta
 from gossip.identity import NodeId
 from gossip.member import Member, Meta, State, encode_meta
 from node.clock import boottime
-from node.membership.admission import Enrollment
+from node.membership.enrollment import Enrollment
 from node.membership.swim_driver import Identity, Settings, SwimDriver
 from node.membership.timer import Pulse
 from node.transport.base import SyncContext
@@ -161,7 +161,7 @@ class Membership:
     async def keep(self, act: Callable[[Enrollment], Coroutine[Any, Any, T]]) -> T:
         """Run `act` with the `Enrollment` on the membership thread, and return its result."""
         assert self._loop is not None
-        future = asyncio.run_coroutine_threadsafe(act(self._driver_running().keeper), self._loop)
+        future = asyncio.run_coroutine_threadsafe(act(self._driver_running().enrollment), self._loop)
         return await asyncio.wrap_future(future)
 
     def retire(self, node: NodeId) -> None:

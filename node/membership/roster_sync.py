@@ -30,7 +30,7 @@ from structlog import get_logger
 
 from gossip.identity import Boot, NodeId
 from node.security.commons import Commons, R
-from node.security.join_tokens import Tickets
+from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
 from node.security.roster import BUCKETS, BadRoster, Entry, Roster, bucket
 from state.portions import in_portions
@@ -78,7 +78,7 @@ class KeyNews(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class RecordNews(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Changed records of the commons, sent to all; or all records of one kind, sent to a member whose digest differs."""
+    """Changed records of the commons, sent to all; or all of one kind, sent to a member whose digest differs."""
 
     name: str
     records: msgspec.Raw
@@ -92,27 +92,27 @@ _messages: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 class Exchange:
     """One side of the exchange.
 
-    Without `tickets` and `ring` it covers the roster only. `lives`: returns the boot in which a live node speaks,
+    Without `join_tokens` and `ring` it covers the roster only. `lives`: returns the boot in which a live node speaks,
     this node included, or None for any other node. `commons`: what members share besides the join tokens.
     """
 
     def __init__(
         self,
         roster: Roster,
-        tickets: Tickets | None = None,
+        join_tokens: JoinTokens | None = None,
         ring: KeyRing | None = None,
         lives: Callable[[NodeId], Boot | None] = lambda _: None,
         commons: Iterable[Commons[Any]] = (),
     ) -> None:
         self._roster = roster
         self._lives = lives
-        self._commons = {each.name: each for each in (tickets, *commons) if each is not None}
-        self._tickets = tickets
+        self._commons = {each.name: each for each in (join_tokens, *commons) if each is not None}
+        self._join_tokens = join_tokens
         self._ring = ring
 
     def offer(self, now: float = 0.0) -> bytes:
         digests = self._roster.view.digests
-        if self._tickets is None or self._ring is None:
+        if self._join_tokens is None or self._ring is None:
             return _encode(Offer(digests))
         generation = self._ring.current.generation
         commons = {name: each.digest(now) for name, each in self._commons.items()}
@@ -176,7 +176,7 @@ class Exchange:
 
     def _compared(self, offer: Offer, now: float) -> list[bytes]:
         answers = self._differences(offer)
-        if offer.generation < 0 or self._tickets is None or self._ring is None:
+        if offer.generation < 0 or self._join_tokens is None or self._ring is None:
             return answers
         if offer.key != self._ring.digest():
             mine = self._ring.current.generation
@@ -190,9 +190,9 @@ class Exchange:
     def _merge_records(self, message: RecordNews, now: float) -> tuple[Sequence[bytes], frozenset[NodeId]]:
         commons = self._commons.get(message.name)
         changed = [] if commons is None else commons.merge(message.records, now)
-        if commons is not self._tickets:
+        if commons is not self._join_tokens:
             return [], frozenset()
-        late = [node for ticket in changed for node in sorted(ticket.surplus)]
+        late = [node for join_token in changed for node in sorted(join_token.surplus)]
         revoked = frozenset(node for node in late if self._revoke_late(node))
         return self.news(revoked), revoked
 
@@ -253,7 +253,7 @@ class Spread:
         roster: Roster,
         rng: random.Random,
         *,
-        tickets: Tickets | None = None,
+        join_tokens: JoinTokens | None = None,
         ring: KeyRing | None = None,
         send: SendTo,
         live: Callable[[], Sequence[NodeId]],
@@ -263,7 +263,7 @@ class Spread:
         commons: Iterable[Commons[Any]] = (),
     ) -> None:
         self._roster = roster
-        self._exchange = Exchange(roster, tickets, ring, lives, commons)
+        self._exchange = Exchange(roster, join_tokens, ring, lives, commons)
         self._rng = rng
         self._send = send
         self._live = live

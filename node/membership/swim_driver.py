@@ -37,13 +37,13 @@ from gossip.member import LIVE, Member, Meta, State
 from gossip.swim import Swim
 from node.address import advertised, shifted
 from node.clock import boottime
-from node.membership.admission import Enrollment
+from node.membership.enrollment import Enrollment
 from node.membership.join_client import Introductions, JoinAnswer
 from node.membership.join_server import JoinHooks, JoinRecords, JoinServer
 from node.membership.roster_sync import Spread
 from node.membership.timer import Alarm
 from node.security.commons import Commons
-from node.security.join_tokens import TICKETS_FILE, JoinTokenRecord, Tickets
+from node.security.join_tokens import JOIN_TOKENS_FILE, JoinTokenRecord, JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, NodeKeys
 from node.security.roster import BadRoster, Entry, Roster
@@ -77,7 +77,7 @@ class Identity:
     boot: Boot
     ring: KeyRing
     roster: Roster
-    tickets: Tickets
+    join_tokens: JoinTokens
     commons: Sequence[Commons[Any]] = ()
 
     @classmethod
@@ -92,8 +92,8 @@ class Identity:
         commons: Sequence[Commons[Any]] = (),
     ) -> Self:
         """Read the join tokens from the data directory. Raises BadRoster."""
-        tickets = Tickets.load(data_dir / TICKETS_FILE, time.time())
-        return cls(keys=keys, boot=boot, ring=ring, roster=roster, tickets=tickets, commons=commons)
+        join_tokens = JoinTokens.load(data_dir / JOIN_TOKENS_FILE, time.time())
+        return cls(keys=keys, boot=boot, ring=ring, roster=roster, join_tokens=join_tokens, commons=commons)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,7 +123,7 @@ class SwimDriver:
         self._contacts_path = settings.data_dir / CONTACTS_FILE
         self._saving = threading.Lock()
         self._saved = b""
-        self._commons = (identity.tickets, *identity.commons)
+        self._commons = (identity.join_tokens, *identity.commons)
         self._records_saved = (b"", identity.ring.digest(), *(each.encode() for each in self._commons))
         self._new_member = asyncio.Event()
         with contextlib.ExitStack() as opening:
@@ -141,7 +141,7 @@ class SwimDriver:
         self._spread = Spread(
             self._roster,
             self._rng,
-            tickets=identity.tickets,
+            join_tokens=identity.join_tokens,
             ring=identity.ring,
             commons=identity.commons,
             send=self._send_roster,
@@ -150,11 +150,11 @@ class SwimDriver:
             on_learned=self._learned,
             pause=settings.config.sync_interval / OFFERS_PER_SYNC,
         )
-        self.keeper = Enrollment(
+        self.enrollment = Enrollment(
             identity.keys.id,
             ring=identity.ring,
             roster=self._roster,
-            tickets=identity.tickets,
+            join_tokens=identity.join_tokens,
             spread=self._spread,
             addresses=self._join_addresses,
             save=self._save_records,
@@ -260,7 +260,7 @@ class SwimDriver:
         self._plane = Plane(context, bind=settings.bind, keys=mine.keys, roster=self._roster)
         opening.callback(self._plane.close)
         join_bind = shifted(settings.bind, JOIN_OFFSET)
-        records = JoinRecords(mine.ring, mine.roster, mine.tickets)
+        records = JoinRecords(mine.ring, mine.roster, mine.join_tokens)
         self._join = JoinServer(context, bind=join_bind, records=records)
         opening.callback(self._join.close)
         self.address = advertised(self._plane.bound_address, settings.advertise)
@@ -391,9 +391,9 @@ class SwimDriver:
         log.info("joined", node=entry.id, name=entry.name, address=entry.gossip)
         self._spread.news([entry.id])
 
-    def _redeemed(self, ticket: JoinTokenRecord) -> None:
-        log.info("a join token was used", token=ticket.id, uses=len(ticket.used), of=ticket.uses)
-        self._spread.record_news(self._identity.tickets, ticket)
+    def _redeemed(self, join_token: JoinTokenRecord) -> None:
+        log.info("a join token was used", token=join_token.id, uses=len(join_token.used), of=join_token.uses)
+        self._spread.record_news(self._identity.join_tokens, join_token)
 
     def _key_changed(self, key: ClusterKey) -> None:
         log.info("the cluster key was replaced", generation=key.generation)

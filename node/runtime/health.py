@@ -332,7 +332,7 @@ class StopConditions:
     def lost(self, *, joining: bool) -> bool:
         """Whether this node has to go. `joining`: of two that cannot speak with each other the newcomer goes."""
         if self._core.replicator.boot_reused:
-            self._outlived(self._core.boot)
+            self._on_boot_reused(self._core.boot)
         elif joining:
             others = sorted(self._core.ownership.live() - {self._core.me})
             apart = strangers(self._core.ownership.members[node].meta for node in others)
@@ -345,13 +345,13 @@ class StopConditions:
     def conflict(self, conflict: Conflict) -> None:
         """Somebody else has our key, or had it."""
         if conflict.id == self._core.me and conflict.boot > self._core.boot:
-            self._outlived(conflict.boot)
+            self._on_boot_reused(conflict.boot)
         else:
             log.error(
                 "one node key is used twice; each node needs its own data directory", conflict=repr(conflict)
             )
 
-    def _outlived(self, used: Boot) -> None:
+    def _on_boot_reused(self, used: Boot) -> None:
         """Go before more is written under a boot that is used."""
         self._keep_boot(used)
         self._fail(

@@ -177,7 +177,7 @@ class MeshSettings:
         async with self._changing:
             revision = self.plan(changes, who=who, lasts=lasts, if_revision=if_revision)
             if revision.edits:
-                await keep(self._membership, lambda keeper: keeper.share(self._revisions, revision))
+                await keep(self._membership, lambda enrollment: enrollment.share(self._revisions, revision))
                 self.refresh()
                 log.info(
                     "settings were changed", revision=revision.number, keys=list(revision.edits), who=who

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from node.membership.admission import Enrollment
+from node.membership.enrollment import Enrollment
 from node.membership.membership import Membership
 from node.problems import Refused, problem, refuse
 

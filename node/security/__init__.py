@@ -11,7 +11,7 @@ Theory of operation. The *node key* is a CURVE pair, made once and kept in the d
 hash. The *cluster key* is 32 random bytes that every member holds. The key pair of the join sockets is derived from
 it, and a newcomer proves that it holds it. It can be replaced while nodes run; the mesh id stays. The *roster*
 lists the public keys of the members. It only grows. Each entry counts the *verdicts* on its node: an odd number
-means revoked. A *ticket* is the record of a one-time join token: the hash of its secret, its expiry, and the nodes
+means revoked. A *join_token* is the record of a one-time join token: the hash of its secret, its expiry, and the nodes
 that used it. Members keep all of this equal (`node.membership.roster_sync`), and access tokens too.
 
 Members are trusted. A malicious member can do whatever a member may until it is revoked. This includes revoking

@@ -8,14 +8,14 @@ The text is `cm1-` and Base32 of a checksum (4 bytes, against typing errors) and
              (32 bytes), so that only a member can receive the secret, and the mesh id (8 bytes).
     kind 2   `secret` is a rotated cluster key (44 bytes).
 
-A *ticket* is the record of a one-time token. All members hold it, so any of them can admit the bearer of the token.
+A *join_token* is the record of a one-time token. All members hold it, so any of them can admit the bearer of the token.
 It has the hash of the secret, never the secret. Two copies merge as a lattice join: the union of the uses, the
 earlier expiry, the smaller number of uses, and a withdrawal that stays.
 
-A member redeems a ticket on its own knowledge, and tells all others at once. During a partition, two members may
+A member redeems a join_token on its own knowledge, and tells all others at once. During a partition, two members may
 both redeem the last use. When they meet, both see this and revoke the nodes that came too late (`surplus`): the
 first uses by time, then by id, stand. So no member ever admits more nodes than a token allows, and the mesh
-corrects an excess once the partition heals. Expiry goes by the wall clock of the admitting member. A ticket is
+corrects an excess once the partition heals. Expiry goes by the wall clock of the admitting member. A join_token is
 forgotten a week after its expiry.
 
 Used on one loop; any thread may call `encode`.
@@ -43,13 +43,13 @@ CHECKSUM_LENGTH = 4
 RAW_KEY_LENGTH = 32
 MESH_LENGTH = 8
 SECRET_LENGTH = 16
-TICKETS_FILE = "tickets"
-MAX_TICKETS = 256
+JOIN_TOKENS_FILE = "join_tokens"
+MAX_JOIN_TOKENS = 256
 MAX_USES = 100
 MAX_LIFE = 30 * 86_400
 """Seconds from now to the latest expiry."""
 KEPT = 7 * 86_400
-"""Seconds for which a ticket is kept after its expiry. A partition longer than this hides a double use."""
+"""Seconds for which a record is kept after its expiry. A partition longer than this hides a double use."""
 MAX_CLAIMS = 2 * MAX_USES
 MAX_ID = 64
 VERIFIER_LENGTH = 32
@@ -141,7 +141,7 @@ def _checksum(body: bytes) -> bytes:
     return hashlib.blake2b(body, digest_size=CHECKSUM_LENGTH, person=b"join-token").digest()
 
 
-class TicketRefused(Exception):
+class JoinTokenRefused(Exception):
     """The one-time token does not admit the node. Nothing was changed. The text is for people."""
 
 
@@ -227,47 +227,47 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
         return None
 
 
-class Tickets(Commons[JoinTokenRecord]):
-    """All tickets that this member knows."""
+class JoinTokens(Commons[JoinTokenRecord]):
+    """All join tokens that this member knows."""
 
-    name, about = "tickets", "join tokens"
+    name, about = "join_tokens", "join tokens"
     kind = JoinTokenRecord
-    most = MAX_TICKETS
+    most = MAX_JOIN_TOKENS
 
     def issue(self, *, uses: int, life: float, issuer: NodeId, now: float) -> tuple[JoinTokenRecord, bytes]:
-        """Make a ticket. Returns it with its secret, which is stored nowhere. Raises
+        """Make a join token. Returns it with its secret, which is stored nowhere. Raises
         BadRoster if there are too many.
         """
         secret = secrets.token_bytes(SECRET_LENGTH)
-        ticket = JoinTokenRecord(
+        join_token = JoinTokenRecord(
             verifier=verifier_of(secret), expires=int(now + life), uses=uses, issuer=issuer
         )
-        self.add(ticket, now)
-        return ticket, secret
+        self.add(join_token, now)
+        return join_token, secret
 
     def redeem(self, secret: bytes, node: NodeId, now: float) -> JoinTokenRecord:
-        """Record a use by this node. Raises TicketRefused."""
-        ticket = self.get(verifier_of(secret))
-        if ticket is None:
-            raise TicketRefused(
+        """Record a use by this node. Raises JoinTokenRefused."""
+        join_token = self.get(verifier_of(secret))
+        if join_token is None:
+            raise JoinTokenRefused(
                 "the join token is not known here: it is for another mesh, or expired long ago; make another with "
                 "`collect token join`"
             )
-        obstacle = ticket.obstacle(node, now)
+        obstacle = join_token.obstacle(node, now)
         if obstacle is not None:
-            raise TicketRefused(
-                f"the join token {ticket.id} {obstacle}; make another with `collect token join`"
+            raise JoinTokenRefused(
+                f"the join token {join_token.id} {obstacle}; make another with `collect token join`"
             )
-        used = msgspec.structs.replace(ticket, used=((node, int(now * 1000)),))
+        used = msgspec.structs.replace(join_token, used=((node, int(now * 1000)),))
         self.join([used], now)
-        return self._held[ticket.verifier]
+        return self._held[join_token.verifier]
 
     def withdraw(self, id_: str, now: float) -> JoinTokenRecord | None:
         """Make a token invalid. Returns None if there is no such token."""
-        for ticket in self.all(now):
-            if ticket.id == id_:
-                self.join([msgspec.structs.replace(ticket, withdrawn=True)], now)
-                return self._held[ticket.verifier]
+        for join_token in self.all(now):
+            if join_token.id == id_:
+                self.join([msgspec.structs.replace(join_token, withdrawn=True)], now)
+                return self._held[join_token.verifier]
         return None
 
 

@@ -8,7 +8,7 @@ from node.services.backup.service import Backup
 from node.services.cache.service import CacheService
 from node.services.cluster.service import Cluster
 from node.services.doctor.service import Doctor
-from node.services.enrollment.service import Enrollment
+from node.services.enrollment.service import EnrollmentService
 from node.services.events.service import Events
 from node.services.history.service import HistoryService
 from node.services.locks.service import LockService
@@ -31,7 +31,7 @@ SERVICES: tuple[type[Service], ...] = (
     Events,
     LockService,
     CacheService,
-    Enrollment,
+    EnrollmentService,
     Access,
     TenantService,
     AuditService,

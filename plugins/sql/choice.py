@@ -75,7 +75,7 @@ class Sifted(NamedTuple):
     high: Any = None
 
 
-class Sieve:
+class RowFilter:
     """Selects rows that the database did not select. `native`: it has compared those that are not null.
 
     `until`: the highest value that belongs to the run; `below`: not even this one. `latest`: times from here on have no

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from plugins.api import CollectContext, CollectRequest, Permanent, Position, Record, ShardPlan, Since
 from plugins.files.source import MAX_SHARDS
 from plugins.selection import range_slices
-from plugins.sql.choice import Sieve, Sifted, compared, is_known, is_native, is_null, unplaced
+from plugins.sql.choice import RowFilter, Sifted, compared, is_known, is_native, is_null, unplaced
 from plugins.sql.database import Column, Condition, Database, both, either
 from plugins.sql.relation import Relation
 from plugins.sql.scan import Scan, holds
@@ -149,15 +149,15 @@ def scan(
         return Scan(db, one, one.key), shard.end, Sifted
     span, column = msgspec.convert(shard.end, Span), one.column(selects.field)
     native = is_native(column)
-    sieve = Sieve(
+    row_filter = RowFilter(
         context, native=native, until=span.until, below=span.below, latest=span.latest, apart=span.apart
     )
     if span.group is not None:
         rows = Scan(db, one, one.key, [among(db, one, span.group)])
-        return rows, None, sifter(span.group, column.name, sieve)
+        return rows, None, sifter(span.group, column.name, row_filter)
     order = [column, *one.key] if span.by == "field" else one.key
     where = _conditions(db, column, request, span, shard.covers) if native else []
-    return Scan(db, one, order, where), span.to, Sifted if native and request.range else sieve.sift
+    return Scan(db, one, order, where), span.to, Sifted if native and request.range else row_filter.sift
 
 
 def _conditions(

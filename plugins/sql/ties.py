@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from plugins import ordering
 from plugins.api import CollectContext, CollectRequest, Position, Record, ShardPlan, Since
-from plugins.sql.choice import INSTANTS, Sieve, Sifted, compared, is_known, is_native, unplaced
+from plugins.sql.choice import INSTANTS, RowFilter, Sifted, compared, is_known, is_native, unplaced
 from plugins.sql.database import Column, Condition, Database, either, matching
 from plugins.sql.relation import Relation
 from plugins.sql.scan import ROWS, Scan
@@ -94,14 +94,16 @@ async def _searched(
     db: Database, one: Relation, column: Column, request: CollectRequest, latest: str
 ) -> Found:
     """Look at each row, as the database does not know the order."""
-    sieve = Sieve(CollectContext(request=request, shard=ShardPlan(key="")), native=False, latest=latest)
+    row_filter = RowFilter(
+        CollectContext(request=request, shard=ShardPlan(key="")), native=False, latest=latest
+    )
     low, high = ordering.parse(request.since and request.since.value), None
     top, first, last, odd = None, list[Position](), list[Position](), list[Position]()
     rows = Scan(db, replace(one, columns={part.name: part for part in (column, *one.key)}), one.key)
     async for portion in rows.portions(None, None, ROWS):
         for record in portion.records:
             value = record[column.name]
-            key = None if sieve.belongs(value) is None else ordering.parse(value)
+            key = None if row_filter.belongs(value) is None else ordering.parse(value)
             if key is not None and (high is None or key > high):
                 high, top, last = key, value, []
             ends = (
@@ -148,10 +150,12 @@ def among(db: Database, one: Relation, group: Group) -> Condition:
     return either(parts)
 
 
-def sifter(group: Group, field: str, sieve: Sieve) -> Callable[[list[Record]], Sifted]:
+def sifter(group: Group, field: str, row_filter: RowFilter) -> Callable[[list[Record]], Sifted]:
     """Leaves out rows that have changed since the plan."""
     if group.value is None:
-        return lambda records: Sifted([one for one in records if sieve.belongs(one[field]) is None], high="")
+        return lambda records: Sifted(
+            [one for one in records if row_filter.belongs(one[field]) is None], high=""
+        )
     least, above = ordering.after(group.value, inclusive=True), ordering.after(group.value)
     return lambda records: Sifted([one for one in records if least(one[field]) and not above(one[field])])
 

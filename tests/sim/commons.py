@@ -12,7 +12,7 @@ from msgspec import structs
 from node.membership.roster_sync import Exchange, record_news
 from node.security.access_tokens import AccessTokenRecord, AccessTokens
 from node.security.commons import Commons
-from node.security.join_tokens import Tickets
+from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import new_cluster_key
 from node.security.revisions import HISTORY, UNSET, Revision, Revisions, conflicts, counting
@@ -32,7 +32,7 @@ class Holder:
 
     def __init__(self, node: SimNode) -> None:
         self.node, self.settings, self.tokens = node, Revisions(), AccessTokens()
-        self.exchange = Exchange(Roster(), Tickets(), RING, commons=(self.settings, self.tokens))
+        self.exchange = Exchange(Roster(), JoinTokens(), RING, commons=(self.settings, self.tokens))
 
 
 class SimCommons:

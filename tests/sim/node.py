@@ -163,7 +163,7 @@ class SimNode:
         self.network.unregister(self.name)
         self.disk.crash()
 
-    def _outlived(self, boot: int) -> None:
+    def _on_boot_reused(self, boot: int) -> None:
         """The mesh knows a later life, as the clock was set back: it stops, and is started again above that."""
         self.hits["stopped for a later life"] += 1
         self.crash()
@@ -284,7 +284,7 @@ class SimNode:
                 case Conflict():
                     self.hits["key seen twice"] += 1
                     if effect.id == self.name and effect.boot > self.boot:
-                        self._later(0.0, functools.partial(self._outlived, effect.boot))
+                        self._later(0.0, functools.partial(self._on_boot_reused, effect.boot))
                 case _:
                     pass
         if changed:

@@ -156,12 +156,12 @@ class PauseAsk(Message, frozen=True, array_like=True):
 
 class PauseTold(Message, frozen=True, array_like=True):
     """Steward -> executor: slot -> seconds from `stamp`. Slots whose lease the steward does not hold are missing.
-    `strays`: the jobs in the question that are no longer leased to this executor.
+    `not_leased`: the jobs in the question that are no longer leased to this executor.
     """
 
     stamp: float
     slots: dict[int, float]
-    strays: list[JobKey] = []
+    not_leased: list[JobKey] = []
 
 
 class Call(Message, frozen=True, array_like=True):

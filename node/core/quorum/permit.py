@@ -66,10 +66,10 @@ class RunPermits:
         """The steward answers the question that this node sent at `told.stamp`."""
         if told.stamp > now:
             return
-        strays = set(told.strays)
+        not_leased = set(told.not_leased)
         for key, held in self._held.items():
             seconds = told.slots.get(held.slot)
-            if seconds is None or held.owner != steward or held.since > told.stamp or key in strays:
+            if seconds is None or held.owner != steward or held.since > told.stamp or key in not_leased:
                 continue
             held.until = max(held.until, told.stamp + min(seconds, self.ttl) * DRIFT)
             if held.waits and held.until - now > self.ttl / 4:

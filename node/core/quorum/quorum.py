@@ -61,7 +61,7 @@ class Leases:
         self.me, self.boot, self.config = me, boot, config
         self.maps = Electorates(me, replicas=replicas, slots=slots)
         self.acceptor = Acceptor()
-        self.keeper = SlotLeases(me, boot, config.ttl, rng, self._propose_slot)
+        self.slot_leases = SlotLeases(me, boot, config.ttl, rng, self._propose_slot)
         self.founded = founded
         self.live: frozenset[NodeId] = frozenset()
         self._rng = rng
@@ -155,20 +155,22 @@ class Leases:
             case messages.LeaseMaps():
                 self._compare_maps(sender, message)
 
-    def asked(self, sender: NodeId, asked: messages.PauseAsk, strays: list[JobKey], now: float) -> None:
-        """An executor asks how long its jobs may run. `strays`: those of its jobs that another node may run by now."""
+    def asked(self, sender: NodeId, asked: messages.PauseAsk, not_leased: list[JobKey], now: float) -> None:
+        """An executor asks how long its jobs may run. `not_leased`: its jobs that another node may run by now."""
         self._now = now
         at = {key: task.slot for key in asked.jobs if (task := parse(key.task)) is not None}
-        only_strays = {at[key] for key in strays if key in at} - {
-            slot for key, slot in at.items() if key not in strays
+        without_leases = {at[key] for key in not_leased if key in at} - {
+            slot for key, slot in at.items() if key not in not_leased
         }
-        granted = self.keeper.grant(sender, [slot for slot in asked.slots if slot not in only_strays], now)
-        self._outbox.append(Send(sender, messages.PauseTold(asked.stamp, granted, strays)))
+        granted = self.slot_leases.grant(
+            sender, [slot for slot in asked.slots if slot not in without_leases], now
+        )
+        self._outbox.append(Send(sender, messages.PauseTold(asked.stamp, granted, not_leased)))
 
     def tick(self, now: float) -> None:
         self._now = now
         self._consider()
-        self.keeper.tick(now)
+        self.slot_leases.tick(now)
         for number, request in list(self._rounds.items()):
             if now >= request.deadline:
                 self._conclude(number, request)

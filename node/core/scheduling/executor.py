@@ -209,7 +209,7 @@ class Executor:
 
     def may_go_on(self, steward: NodeId, told: messages.PauseTold, now: float) -> None:
         """A steward tells how long jobs may run under the leases of their slots."""
-        for key in told.strays:  # a running job gets no more time, and stops by itself
+        for key in told.not_leased:  # a running job gets no more time, and stops by itself
             held = self._leases.get(key)
             if held is not None and held.owner == steward and not held.stopping and self.gate.waits(key):
                 self._stop(key, held, drain=True)

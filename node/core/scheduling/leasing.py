@@ -42,14 +42,14 @@ class Leasing:
         self,
         table: SchedulerState,
         executor: Executor,
-        keeper: SlotLeases,
+        slot_leases: SlotLeases,
     ) -> None:
         self.table = table
         self.facts: dict[NodeId, NodeFacts] = {}
         self.credit: dict[NodeId, Credit] = {}
         self._executor = executor
         self._loads: dict[NodeId, float] | None = None
-        self._keeper = keeper
+        self._slot_leases = slot_leases
         self.pausing: set[WorkKey] = set()
         """Tasks that run only under the majority lease of their slot."""
         self._awaiting: set[WorkKey] = set()
@@ -93,11 +93,11 @@ class Leasing:
         wanted |= {
             key[0] for key in self.pausing if (run := tasks[key].run) is not None and run.phase != "wait"
         }
-        self._keeper.wanted = frozenset(wanted & self.table.mine.keys())
+        self._slot_leases.wanted = frozenset(wanted & self.table.mine.keys())
 
     def given_up(self, slot: int) -> None:
         """Another node stewards the slot now."""
-        self._keeper.given_up(slot, self.table.now)
+        self._slot_leases.given_up(slot, self.table.now)
 
     def not_leased_here(self, node: NodeId, keys: list[JobKey]) -> list[JobKey]:
         """The jobs that are no longer leased to this executor, for example because it was unreachable and another has
@@ -118,7 +118,7 @@ class Leasing:
         """Whether this node holds the slot's lease, and no lost executor may still run jobs under it."""
         now = self.table.now
         live = self.table.ownership.live()
-        return self._keeper.left(slot, now) > 0 and self._keeper.clear(slot, live, now)
+        return self._slot_leases.left(slot, now) > 0 and self._slot_leases.clear(slot, live, now)
 
     # ---- choosing
 
@@ -341,7 +341,7 @@ class Leasing:
     def node_lost(self, node: NodeId) -> None:
         """The node died, left or was restarted. Its jobs must be leased again."""
         self.credit.pop(node, None)
-        self._keeper.lost(node, self.table.now)
+        self._slot_leases.lost(node, self.table.now)
         for groups in self.table.bulk.values():
             for group in groups:
                 if group.give_up(node):

@@ -50,10 +50,10 @@ class Steward:
         *,
         sharded: Callable[[str], bool],
         executor: Executor,
-        keeper: SlotLeases,
+        slot_leases: SlotLeases,
     ) -> None:
         self.table = table
-        self.leasing = Leasing(table, executor, keeper)
+        self.leasing = Leasing(table, executor, slot_leases)
         self.results = Results(table)
         self._sharded = sharded
         self._dirty_slots: set[int] = set()

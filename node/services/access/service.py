@@ -34,6 +34,6 @@ class Access(Service):
             await asyncio.sleep(EVERY)
             if used := held.unheard():
                 try:
-                    await keep(membership, lambda keeper, used=used: keeper.share(held, *used))  # type: ignore[misc]
+                    await keep(membership, lambda enrollment, used=used: enrollment.share(held, *used))  # type: ignore[misc]
                 except Refused as refused:
                     log.warning("the last use of access tokens was not saved", error=str(refused))

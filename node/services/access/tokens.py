@@ -6,7 +6,7 @@ import msgspec
 from structlog import get_logger
 
 from node.core.task_view import instant
-from node.membership.admission import Enrollment
+from node.membership.enrollment import Enrollment
 from node.membership.membership import Membership
 from node.problems import refuse
 from node.runtime.quotas import Quotas
@@ -77,9 +77,9 @@ class Tokens:
             expires=int(now + life) if life else 0,
         )
 
-        async def add(keeper: Enrollment) -> None:
+        async def add(enrollment: Enrollment) -> None:
             self._held.add(record, now)
-            await keeper.share(self._held, record)
+            await enrollment.share(self._held, record)
 
         try:
             await keep(self._membership, add)
@@ -112,7 +112,7 @@ class Tokens:
             raise refuse(
                 404, "not-found", f"there is no valid access token {name!r}; `collect access list` names them"
             )
-        await keep(self._membership, lambda keeper: keeper.share(self._held, *found))
+        await keep(self._membership, lambda enrollment: enrollment.share(self._held, *found))
         log.info("an access token was revoked", name=name, ids=[record.id for record in found])
         return [self._shown(record, now) for record in found]
 

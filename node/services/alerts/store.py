@@ -59,7 +59,7 @@ class Table(Generic[T]):
             for name, value in values.items()
         ]
         if entries:
-            await keep(self._host.membership, lambda keeper: keeper.share(log, *entries))
+            await keep(self._host.membership, lambda enrollment: enrollment.share(log, *entries))
 
     def _entry(self, name: str) -> AlertEntry | None:
         return self._host.alert_log.get(f"{self._kind} {name}".encode(errors="replace"))

@@ -66,6 +66,6 @@ class AuditService(Service):
         day = int(time.time() // DAY)
         head = AuditHead(node=self.host.core.me, day=day, number=chain.number, hash=chain.hash)
         try:
-            await keep(self.host.membership, lambda keeper: keeper.share(heads, head))
+            await keep(self.host.membership, lambda enrollment: enrollment.share(heads, head))
         except Refused as refused:
             log.warning("the head of the audit log was not saved", error=str(refused))

@@ -15,7 +15,7 @@ from gossip.identity import NodeId
 from node.backup.schema import BackupStatus, Drill
 from node.clock import boottime, wall_ms
 from node.core.task_view import instant
-from node.membership.admission import Enrollment
+from node.membership.enrollment import Enrollment
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer
 from node.runtime.sharing import keep
@@ -140,11 +140,11 @@ class Backups:
         self._host.settings.refresh()
         return kinds
 
-    async def _merge(self, records: Mapping[str, str], keeper: Enrollment) -> list[str]:
+    async def _merge(self, records: Mapping[str, str], enrollment: Enrollment) -> list[str]:
         kinds = []
         for commons in self._host.membership.commons:
             given = records.get(commons.name) if commons.backed_up else None
             if given and (changed := commons.merge(base64.b64decode(given), time.time())):
-                await keeper.share(commons, *changed)
+                await enrollment.share(commons, *changed)
                 kinds.append(commons.about)
         return kinds

@@ -11,7 +11,7 @@ from node.api.route import Route, part
 from node.problems import invalid
 from node.schema import IssuedToken, JoinKey, JoinToken, Verdict
 from node.security.join_tokens import MAX_LIFE, MAX_USES
-from node.services.enrollment.enrollment import Admission
+from node.services.enrollment.admission import Admission
 from node.spec.model import Section
 from node.spec.problems import Problems
 

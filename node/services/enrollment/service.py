@@ -4,10 +4,10 @@ from collections.abc import Iterable
 
 from node.service import Host, Metric, Service
 from node.services.enrollment import routes
-from node.services.enrollment.enrollment import Admission
+from node.services.enrollment.admission import Admission
 
 
-class Enrollment(Service):
+class EnrollmentService(Service):
     routes = routes.ROUTES
 
     def __init__(self, host: Host) -> None:

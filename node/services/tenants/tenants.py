@@ -75,7 +75,7 @@ class Tenants:
             if record.tenant == name
         ]
         if revoked:
-            await keep(self._host.membership, lambda keeper: keeper.share(access, *revoked))
+            await keep(self._host.membership, lambda enrollment: enrollment.share(access, *revoked))
         await self._host.settings.update({TENANTS.prefix + name: None}, who=who)
         return tenant
 

@@ -57,8 +57,8 @@ class ArchiveCheck:
 
     async def batches(self, arguments: dict[str, Any]) -> Any:
         """`slot -> comparing.Batches` of `[first, last)`."""
-        keeping, found = self._driver.compactor, dict[int, Any]()
-        since = wall_ms() - int((keeping.pace.retention - MARGIN) * 1000)
+        compactor, found = self._driver.compactor, dict[int, Any]()
+        since = wall_ms() - int((compactor.pace.retention - MARGIN) * 1000)
         for slot in range(arguments["first"], arguments["last"]):
             ledger = self._core.replicator.ledgers.get(slot)
             if ledger is None:
@@ -66,7 +66,7 @@ class ArchiveCheck:
             known = [name for name, entry in ledger.batches.items() if entry.parts]
             rows = [
                 (row.batch, None if row.lasting else row.ended_ms)
-                for row in keeping.batches.archive.outlines(slot, known.append)  # damaged is not gone
+                for row in compactor.batches.archive.outlines(slot, known.append)  # damaged is not gone
             ]
             found[slot] = [since, rows, known]
             await asyncio.sleep(0)
@@ -79,7 +79,7 @@ class ArchiveCheck:
         """
         slot, batch = arguments["slot"], arguments["batch"]
         ledger = self._core.replicator.ledgers.get(slot)
-        folded = ledger is not None and batch in ledger.batches and self._fold(slot)
+        folded = ledger is not None and batch in ledger.batches and self._compact(slot)
         try:
             row = self._driver.storage.batches.archive.get(slot, batch)
         except Rotten:
@@ -92,7 +92,7 @@ class ArchiveCheck:
     async def mend(self, arguments: dict[str, Any]) -> Any:
         """`{mended}`: whether what was damaged there is sound now."""
         slot, batch = arguments["slot"], arguments["batch"]
-        mended = slot >= 0 and (self._fold(slot) if batch == BASE else await self._fetch(slot, batch))
+        mended = slot >= 0 and (self._compact(slot) if batch == BASE else await self._fetch(slot, batch))
         if mended:
             await self._durable()
         log.warning("a damaged part of the archive was looked for", slot=slot, batch=batch, mended=mended)
@@ -111,11 +111,11 @@ class ArchiveCheck:
         finally:
             self._healing.discard((slot, batch))
 
-    def _fold(self, slot: int) -> bool:
-        keeping, ledger = self._driver.compactor, self._core.replicator.ledgers.get(slot)
+    def _compact(self, slot: int) -> bool:
+        compactor, ledger = self._driver.compactor, self._core.replicator.ledgers.get(slot)
         if ledger is None or ledger.unresolved:
             return False
-        keeping.compact(slot)
+        compactor.compact(slot)
         return True
 
     async def _fetch(self, slot: int, batch: str) -> bool:

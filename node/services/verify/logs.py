@@ -126,7 +126,7 @@ class Mender:
     async def _leave(self, number: int) -> int:
         """Nothing is added to the file any more, and nothing in it needed; how many slots were folded."""
         driver = self._driver
-        await self._in_order(lambda: driver.storage.log.leave(number))
+        await self._on_log_thread(lambda: driver.storage.log.leave(number))
         slots = await asyncio.to_thread(driver.storage.places.slots_in, number)
         slots = [slot for slot in slots if not driver.core.replicator.ledger(slot).unresolved]
         for slot in slots:
@@ -138,13 +138,13 @@ class Mender:
     async def _retire(self, number: int) -> bool:
         """Put the file aside, if nothing in it is needed; the log may have let go of it already."""
         driver = self._driver
-        await self._in_order(lambda: None)  # what was stored is durable now, and the places are trimmed
+        await self._on_log_thread(lambda: None)  # what was stored is durable now, and the places are trimmed
         if number in driver.storage.awaited_files() or driver.storage.places.slots_in(number):
             return False
-        await self._in_order(lambda: driver.storage.log.retire(number))
+        await self._on_log_thread(lambda: driver.storage.log.retire(number))
         return number not in driver.storage.log.files()
 
-    async def _in_order(self, work: Any) -> None:
+    async def _on_log_thread(self, work: Any) -> None:
         """On the log's thread, after all that was given to it before."""
         done = asyncio.Event()
         self._driver.storage.run_on_log_thread(work, done.set)

@@ -213,16 +213,16 @@ class Answers:
 
     def _batches(self, slots: list[int], after: tuple[Any, ...]) -> Iterator[tuple[Ledger, str]]:
         """Alive and archived, from a place on."""
-        keeping = self._driver.compactor
+        compactor = self._driver.compactor
         for slot in sorted(slots):
             alive = self._core.replicator.ledgers.get(slot)
             names = (
                 {name for name, entry in alive.batches.items() if entry.parts} if alive is not None else set()
             )
-            for name in sorted(names.union(keeping.batches.archive.names(slot))):
+            for name in sorted(names.union(compactor.batches.archive.names(slot))):
                 if (slot, name) < after[:2]:
                     continue
-                ledger = keeping.read(slot, name) or self._core.replicator.ledgers.get(slot)
+                ledger = compactor.read(slot, name) or self._core.replicator.ledgers.get(slot)
                 if ledger is not None and name in ledger.batches:
                     yield ledger, name
 

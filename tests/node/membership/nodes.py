@@ -10,7 +10,7 @@ from gossip.identity import NodeId
 from gossip.member import Member, Meta, State
 from gossip.versions import PROTOCOL
 from node.membership.membership import Identity, Membership, Settings
-from node.security.join_tokens import TICKETS_FILE, Tickets
+from node.security.join_tokens import JOIN_TOKENS_FILE, JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, load_cluster_key, load_keys, new_cluster_key, raise_boot
 from node.security.roster import ROSTER_FILE, Roster
@@ -27,7 +27,7 @@ class Node:
         self.boot = raise_boot(home)
         self.roster = Roster.load(home / ROSTER_FILE)
         self.ring = KeyRing(load_cluster_key(home) or cluster, home)
-        self.tickets = Tickets.load(home / TICKETS_FILE, time.time())
+        self.join_tokens = JoinTokens.load(home / JOIN_TOKENS_FILE, time.time())
         self.changes: list[tuple[NodeId, State | None, State]] = []
         self.conflicts: list[object] = []
         self._stack = contextlib.ExitStack()
@@ -35,7 +35,11 @@ class Node:
         self.membership = Membership(
             context,
             Identity(
-                keys=self.keys, boot=self.boot, ring=self.ring, roster=self.roster, tickets=self.tickets
+                keys=self.keys,
+                boot=self.boot,
+                ring=self.ring,
+                roster=self.roster,
+                join_tokens=self.join_tokens,
             ),
             Settings(
                 bind=bind,

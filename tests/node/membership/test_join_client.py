@@ -6,7 +6,7 @@ import random
 
 from node.membership.join_client import MAX_AT_ONCE, MAX_FAILURES, MAX_GUESSES, Introductions, JoinAnswer
 from node.membership.join_server import JoinHooks, JoinRecords, JoinServer
-from node.security.join_tokens import Tickets
+from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import new_cluster_key
 from node.security.roster import Entry, Roster
@@ -23,7 +23,7 @@ async def test_a_flood_of_guesses_takes_no_room_from_a_seed() -> None:
         ring, met = KeyRing(new_cluster_key()), list[JoinAnswer]()
         context = stack.enter_context(gated(Roster([Entry(public_key=me.pair.public)])))
         doors = [
-            JoinServer(context, bind="127.0.0.1:0", records=JoinRecords(key, Roster(), Tickets()))
+            JoinServer(context, bind="127.0.0.1:0", records=JoinRecords(key, Roster(), JoinTokens()))
             for key in (ring, KeyRing(new_cluster_key()))
         ]
         for door, keys in zip(doors, (member, foreign), strict=True):

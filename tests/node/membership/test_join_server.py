@@ -22,7 +22,7 @@ from node.membership.join_server import (
     Refusal,
     encode,
 )
-from node.security.join_tokens import JoinTokenRecord, OneTimeToken, Tickets
+from node.security.join_tokens import JoinTokenRecord, JoinTokens, OneTimeToken
 from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, NodeKeys, Pair, new_cluster_key
 from node.security.roster import Entry, Roster
@@ -38,8 +38,8 @@ class Member:
         self.keys, self.cluster = new_keys(), new_cluster_key()
         self.roster = Roster([entry(self.keys)])
         self.context = stack.enter_context(gated(self.roster))
-        self.ring, self.tickets = KeyRing(self.cluster), Tickets()
-        book = JoinRecords(self.ring, self.roster, self.tickets)
+        self.ring, self.join_tokens = KeyRing(self.cluster), JoinTokens()
+        book = JoinRecords(self.ring, self.roster, self.join_tokens)
         self.server = JoinServer(self.context, bind="127.0.0.1:0", records=book)
         self.redeemed: list[JoinTokenRecord] = []
         self.saved: list[bytes] = []
@@ -49,7 +49,7 @@ class Member:
             me=lambda: entry(self.keys),
             on_joined=self.joined.append,
             on_redeemed=self.redeemed.append,
-            save=lambda: self.saved.append(self.tickets.encode()),
+            save=lambda: self.saved.append(self.join_tokens.encode()),
         )
         self.server.start(self.house)
 
@@ -142,24 +142,24 @@ def token(member: Member, secret: bytes) -> OneTimeToken:
 
 
 async def test_a_one_time_token_lets_one_node_in_and_gives_it_the_key(member: Member) -> None:
-    _, secret = member.tickets.issue(uses=1, life=60, issuer=member.keys.id, now=time.time())
+    _, secret = member.join_tokens.issue(uses=1, life=60, issuer=member.keys.id, now=time.time())
     newcomer, other = new_keys(), new_keys()
     once = token(member, secret)
     answer, key = await redeem(member.context, once, pair=newcomer.pair, me=entry(newcomer))
     assert key == member.cluster
     assert {each.id for each in answer.roster} == {member.keys.id, newcomer.id}
-    assert member.saved == [member.tickets.encode()], "the use must be on disk before the answer"
-    assert [ticket.order for ticket in member.redeemed] == [[newcomer.id]]
+    assert member.saved == [member.join_tokens.encode()], "the use must be on disk before the answer"
+    assert [join_token.order for join_token in member.redeemed] == [[newcomer.id]]
     with pytest.raises(JoinFailed, match="has been used") as caught:
         await redeem(member.context, once, pair=other.pair, me=entry(other))
-    assert caught.value.reason is JoinReason.TICKET
+    assert caught.value.reason is JoinReason.TOKEN
     assert other.id not in member.roster.keys
     again, _ = await redeem(member.context, once, pair=newcomer.pair, me=entry(newcomer))
     assert again.server == answer.server
 
 
 async def test_a_one_time_token_that_is_used_by_many_at_once_admits_one(member: Member) -> None:
-    _, secret = member.tickets.issue(uses=1, life=60, issuer=member.keys.id, now=time.time())
+    _, secret = member.join_tokens.issue(uses=1, life=60, issuer=member.keys.id, now=time.time())
     crowd = [new_keys() for _ in range(8)]
     tries = (redeem(member.context, token(member, secret), pair=one.pair, me=entry(one)) for one in crowd)
     answers = await asyncio.gather(*tries, return_exceptions=True)
@@ -168,7 +168,7 @@ async def test_a_one_time_token_that_is_used_by_many_at_once_admits_one(member: 
 
 
 async def test_an_expired_or_unknown_token_opens_nothing(member: Member) -> None:
-    _, secret = member.tickets.issue(uses=1, life=-1, issuer=member.keys.id, now=time.time())
+    _, secret = member.join_tokens.issue(uses=1, life=-1, issuer=member.keys.id, now=time.time())
     newcomer = new_keys()
     for bad, why in ((secret, "has expired"), (b"x" * 16, "is not known here")):
         with pytest.raises(JoinFailed, match=why):
@@ -180,16 +180,16 @@ async def test_a_revoked_node_spends_no_use(member: Member) -> None:
     newcomer = new_keys()
     await member.meets(newcomer)
     member.roster.revoke(newcomer.id)
-    ticket, secret = member.tickets.issue(uses=1, life=60, issuer=member.keys.id, now=time.time())
+    join_token, secret = member.join_tokens.issue(uses=1, life=60, issuer=member.keys.id, now=time.time())
     with pytest.raises(JoinFailed, match="was revoked"):
         await redeem(member.context, token(member, secret), pair=newcomer.pair, me=entry(newcomer))
-    assert member.tickets.all(0.0) == [ticket]
+    assert member.join_tokens.all(0.0) == [join_token]
 
 
 async def test_after_a_rotation_only_the_new_key_opens(member: Member) -> None:
     """At the same port, also for a client that was connected before, and again after the next rotation."""
     address = member.server.bound_address
-    _, secret = member.tickets.issue(uses=1, life=60, issuer=member.keys.id, now=time.time())
+    _, secret = member.join_tokens.issue(uses=1, life=60, issuer=member.keys.id, now=time.time())
     old_token = token(member, secret)
     early = new_keys()
     with member.context.socket(zmq.DEALER, socket_class=zmq.Socket) as client:
@@ -222,7 +222,7 @@ async def test_after_a_rotation_only_the_new_key_opens(member: Member) -> None:
 @pytest.mark.parametrize("bind", ["0.0.0.0:0", "[::1]:0", "[::]:0"])
 async def test_a_rotation_keeps_the_port(member: Member, bind: str) -> None:
     server = JoinServer(
-        member.context, bind=bind, records=JoinRecords(member.ring, member.roster, member.tickets)
+        member.context, bind=bind, records=JoinRecords(member.ring, member.roster, member.join_tokens)
     )
     address = server.bound_address
     member.ring.rotate()

@@ -197,7 +197,7 @@ async def test_a_node_that_lost_its_roster_is_met_again(mesh: Mesh) -> None:
 
 
 async def revoke(by: Node, node: Node) -> None:
-    await by.membership.keep(lambda keeper: keeper.judge(node.id, revoked=True))
+    await by.membership.keep(lambda enrollment: enrollment.judge(node.id, revoked=True))
 
 
 async def test_a_revoked_node_is_out_at_once_everywhere(mesh: Mesh) -> None:
@@ -221,7 +221,7 @@ async def test_a_revoked_node_comes_back_only_when_it_is_admitted_again(mesh: Me
     again.membership.propose(other.membership.join_address)
     await until(lambda: "was revoked" in str(again.membership.failures.values()))
     assert again.id not in one.roster.keys
-    await other.membership.keep(lambda keeper: keeper.judge(evil.id, revoked=False))
+    await other.membership.keep(lambda enrollment: enrollment.judge(evil.id, revoked=False))
     again.membership.propose(other.membership.join_address)
     await mesh.whole()
 
@@ -243,7 +243,7 @@ async def test_a_rotation_reaches_all_members_and_interrupts_none(mesh: Mesh) ->
     await mesh.stop("n2")
     await until(lambda: one.sees(away) is other.sees(away) is State.DEAD)
     seen = len(one.changes)
-    key = await one.membership.keep(lambda keeper: keeper.rotate())
+    key = await one.membership.keep(lambda enrollment: enrollment.rotate())
     await until(lambda: other.ring.current == key)
     newcomer = await mesh.start("new", cluster=key)
     stranger = await mesh.start("old key")
@@ -271,13 +271,13 @@ async def test_a_rotation_reaches_all_members_and_interrupts_none(mesh: Mesh) ->
 
 async def test_a_token_that_one_member_issued_is_good_at_another_once(mesh: Mesh) -> None:
     one, other, third = await mesh.joined(3)
-    ticket, token = await one.membership.keep(lambda keeper: keeper.issue(uses=1, life=60))
+    join_token, token = await one.membership.keep(lambda enrollment: enrollment.issue(uses=1, life=60))
     assert token.addresses[0] == one.membership.join_address
-    await until(lambda: other.tickets.all(0.0) == [ticket])
+    await until(lambda: other.join_tokens.all(0.0) == [join_token])
     elsewhere = dataclasses.replace(token, addresses=(other.membership.join_address,))
     assert await enter(mesh.home / "new", "new", elsewhere) == mesh.cluster
     # the bearer of a token asks one member after the other, and one that has not heard of its use lets it in
-    await until(lambda: all(node.tickets.all(0.0)[0].used for node in (one, third)))
+    await until(lambda: all(node.join_tokens.all(0.0)[0].used for node in (one, third)))
     with pytest.raises(JoinFailed, match="has been used"):
         await enter(mesh.home / "second", "second", token)
     newcomer = await mesh.start("new")

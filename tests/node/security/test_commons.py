@@ -17,7 +17,7 @@ from node.security.access_tokens import (
     new_token,
     verifier_of,
 )
-from node.security.join_tokens import Tickets
+from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import new_cluster_key
 from node.security.roster import BadRoster, Roster
@@ -103,7 +103,7 @@ def test_a_typing_error_is_recognised() -> None:
 class Side:
     def __init__(self) -> None:
         self.held = AccessTokens()
-        self.exchange = Exchange(Roster(), Tickets(), KeyRing(KEY), commons=[self.held])
+        self.exchange = Exchange(Roster(), JoinTokens(), KeyRing(KEY), commons=[self.held])
 
 
 KEY = new_cluster_key()
@@ -131,7 +131,7 @@ def test_older_and_newer_versions_are_left_in_peace() -> None:
     one.held.join([record("a")], NOW)
     *known, _ = msgspec.msgpack.decode(one.exchange.offer(NOW))
     assert one.exchange.receive(msgspec.msgpack.encode(known), None, NOW)[0] == []
-    offer = Offer(Roster().view.digests, 0, KeyRing(KEY).digest(), Tickets().digest(NOW), {"later": b"1"})
+    offer = Offer(Roster().view.digests, 0, KeyRing(KEY).digest(), {"later": b"1"})
     assert one.exchange.receive(msgspec.msgpack.encode(offer), None, NOW)[0] == []
     news = msgspec.msgpack.encode([5, "later", [[1, 2]]])
     assert one.exchange.receive(news, None, NOW) == ([], frozenset())

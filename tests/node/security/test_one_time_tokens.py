@@ -13,10 +13,10 @@ from node.membership.roster_sync import Exchange, record_news
 from node.security.join_tokens import (
     KEPT,
     MAX_CLAIMS,
-    MAX_TICKETS,
+    MAX_JOIN_TOKENS,
     JoinTokenRecord,
-    TicketRefused,
-    Tickets,
+    JoinTokenRefused,
+    JoinTokens,
     verifier_of,
 )
 from node.security.keyring import MAX_AHEAD, KeyRing
@@ -40,17 +40,17 @@ TICKETS = st.builds(
 LISTS = st.lists(TICKETS, max_size=6)
 
 
-def issued(uses: int = 1) -> tuple[Tickets, bytes]:
-    tickets = Tickets()
-    _, secret = tickets.issue(uses=uses, life=60, issuer=ISSUER, now=NOW)
-    return tickets, secret
+def issued(uses: int = 1) -> tuple[JoinTokens, bytes]:
+    join_tokens = JoinTokens()
+    _, secret = join_tokens.issue(uses=uses, life=60, issuer=ISSUER, now=NOW)
+    return join_tokens, secret
 
 
-def merged(*parts: list[JoinTokenRecord]) -> Tickets:
-    tickets = Tickets()
+def merged(*parts: list[JoinTokenRecord]) -> JoinTokens:
+    join_tokens = JoinTokens()
     for part in parts:
-        tickets.join(part, NOW)
-    return tickets
+        join_tokens.join(part, NOW)
+    return join_tokens
 
 
 @given(LISTS, LISTS)
@@ -63,86 +63,86 @@ def test_merging_does_not_depend_on_order_or_repetition(
 
 @given(LISTS, LISTS)
 def test_no_merge_gives_a_use_back(a: list[JoinTokenRecord], b: list[JoinTokenRecord]) -> None:
-    both = {ticket.verifier: ticket for ticket in merged(a, b).all(NOW)}
-    for ticket in a + b:
-        joined = both[ticket.verifier]
-        assert set(dict(ticket.used)) <= set(dict(joined.used))
-        assert joined.uses <= ticket.uses
-        assert joined.expires <= ticket.expires
-        assert joined.withdrawn >= ticket.withdrawn
+    both = {join_token.verifier: join_token for join_token in merged(a, b).all(NOW)}
+    for join_token in a + b:
+        joined = both[join_token.verifier]
+        assert set(dict(join_token.used)) <= set(dict(joined.used))
+        assert joined.uses <= join_token.uses
+        assert joined.expires <= join_token.expires
+        assert joined.withdrawn >= join_token.withdrawn
 
 
 def test_one_use_admits_one_node_and_that_one_again() -> None:
-    tickets, secret = issued()
-    assert tickets.redeem(secret, A, NOW).order == [A]
-    assert tickets.redeem(secret, A, NOW + 1).order == [A]
-    with pytest.raises(TicketRefused, match="has been used"):
-        tickets.redeem(secret, B, NOW + 1)
+    join_tokens, secret = issued()
+    assert join_tokens.redeem(secret, A, NOW).order == [A]
+    assert join_tokens.redeem(secret, A, NOW + 1).order == [A]
+    with pytest.raises(JoinTokenRefused, match="has been used"):
+        join_tokens.redeem(secret, B, NOW + 1)
 
 
 def test_more_uses_admit_as_many() -> None:
-    tickets, secret = issued(uses=2)
-    tickets.redeem(secret, B, NOW)
-    assert tickets.redeem(secret, A, NOW + 1).order == [B, A]
-    with pytest.raises(TicketRefused, match="has been used"):
-        tickets.redeem(secret, NODES[2], NOW + 1)
+    join_tokens, secret = issued(uses=2)
+    join_tokens.redeem(secret, B, NOW)
+    assert join_tokens.redeem(secret, A, NOW + 1).order == [B, A]
+    with pytest.raises(JoinTokenRefused, match="has been used"):
+        join_tokens.redeem(secret, NODES[2], NOW + 1)
 
 
 def test_an_expired_token_admits_no_node_and_is_forgotten_later() -> None:
-    tickets, secret = issued()
-    with pytest.raises(TicketRefused, match=r"has expired; make another with `collect token join`"):
-        tickets.redeem(secret, A, NOW + 60)
-    assert tickets.all(NOW + KEPT)
-    assert tickets.all(NOW + 61 + KEPT) == []
-    assert tickets.join(merged(tickets.all(NOW)).all(NOW), NOW + 61 + KEPT) == []
+    join_tokens, secret = issued()
+    with pytest.raises(JoinTokenRefused, match=r"has expired; make another with `collect token join`"):
+        join_tokens.redeem(secret, A, NOW + 60)
+    assert join_tokens.all(NOW + KEPT)
+    assert join_tokens.all(NOW + 61 + KEPT) == []
+    assert join_tokens.join(merged(join_tokens.all(NOW)).all(NOW), NOW + 61 + KEPT) == []
 
 
 def test_a_withdrawn_or_unknown_token_admits_no_node() -> None:
-    tickets, secret = issued()
-    with pytest.raises(TicketRefused, match="not known here"):
-        tickets.redeem(b"another", A, NOW)
-    (ticket,) = tickets.all(NOW)
-    assert tickets.withdraw("none", NOW) is None
-    assert tickets.withdraw(ticket.id, NOW) is not None
-    with pytest.raises(TicketRefused, match="was withdrawn"):
-        tickets.redeem(secret, A, NOW)
+    join_tokens, secret = issued()
+    with pytest.raises(JoinTokenRefused, match="not known here"):
+        join_tokens.redeem(b"another", A, NOW)
+    (join_token,) = join_tokens.all(NOW)
+    assert join_tokens.withdraw("none", NOW) is None
+    assert join_tokens.withdraw(join_token.id, NOW) is not None
+    with pytest.raises(JoinTokenRefused, match="was withdrawn"):
+        join_tokens.redeem(secret, A, NOW)
 
 
 def test_neither_state_nor_file_holds_the_secret(tmp_path: Path) -> None:
-    path = tmp_path / "tickets"
-    tickets = Tickets.load(path, NOW)
-    _, secret = tickets.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
-    tickets.save()
+    path = tmp_path / "join_tokens"
+    join_tokens = JoinTokens.load(path, NOW)
+    _, secret = join_tokens.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
+    join_tokens.save()
     assert secret not in path.read_bytes()
     assert verifier_of(secret) in path.read_bytes()
     assert path.stat().st_mode & 0o777 == 0o600
-    again = Tickets.load(path, NOW)
+    again = JoinTokens.load(path, NOW)
     assert again.redeem(secret, A, NOW).order == [A]
     path.write_bytes(path.read_bytes()[:-2])
     with pytest.raises(BadRoster, match=f"{path} is damaged"):
-        Tickets.load(path, NOW)
+        JoinTokens.load(path, NOW)
 
 
 def test_they_are_bounded() -> None:
-    tickets = Tickets()
-    for _ in range(MAX_TICKETS):
-        tickets.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
+    join_tokens = JoinTokens()
+    for _ in range(MAX_JOIN_TOKENS):
+        join_tokens.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
     with pytest.raises(BadRoster, match="256 join tokens already"):
-        tickets.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
-    assert max(map(len, record_news(tickets, tickets.all(NOW)))) < 64_000
+        join_tokens.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
+    assert max(map(len, record_news(join_tokens, join_tokens.all(NOW)))) < 64_000
     crowd = tuple((NodeId(f"{number:016x}"), 1 << 52) for number in range(200))
     full = JoinTokenRecord(verifier=b"v" * 32, expires=int(NOW), uses=100, issuer=ISSUER, used=crowd)
-    assert max(map(len, record_news(tickets, [full] * 20))) < 64_000
+    assert max(map(len, record_news(join_tokens, [full] * 20))) < 64_000
     with pytest.raises(BadRoster, match="out of bounds"):
-        tickets.join([JoinTokenRecord(verifier=b"v", expires=1, uses=1, issuer=ISSUER)], NOW)
+        join_tokens.join([JoinTokenRecord(verifier=b"v", expires=1, uses=1, issuer=ISSUER)], NOW)
 
 
 class Side:
     def __init__(self, keys: list[bytes]) -> None:
         self.roster = Roster(Entry(public_key=key) for key in keys)
-        self.tickets = Tickets()
+        self.join_tokens = JoinTokens()
         self.ring = KeyRing(KEY)
-        self.exchange = Exchange(self.roster, self.tickets, self.ring)
+        self.exchange = Exchange(self.roster, self.join_tokens, self.ring)
 
 
 KEY = new_cluster_key()
@@ -165,16 +165,16 @@ def compare(one: Side, other: Side, sender: NodeId | None = None) -> int:
 def test_a_last_use_spent_on_both_sides_of_a_cut_stands_once() -> None:
     """The node that came first stays. The other is revoked on both sides, once."""
     one, other = Side(NEWCOMERS), Side(NEWCOMERS)
-    _, secret = one.tickets.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
+    _, secret = one.join_tokens.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
     compare(one, other)
     first, late = (Entry(public_key=key).id for key in NEWCOMERS[:2])
-    other.tickets.redeem(secret, late, NOW + 2)
-    one.tickets.redeem(secret, first, NOW + 1)
+    other.join_tokens.redeem(secret, late, NOW + 2)
+    one.join_tokens.redeem(secret, first, NOW + 1)
     compare(one, other)
     for side in (one, other):
         assert [entry.id for entry in side.roster.revoked()] == [late]
     one.roster.readmit(late)
-    one.tickets.withdraw(one.tickets.all(NOW)[0].id, NOW)
+    one.join_tokens.withdraw(one.join_tokens.all(NOW)[0].id, NOW)
     compare(one, other)
     for side in (one, other):
         assert side.roster.revoked() == []
@@ -207,7 +207,7 @@ def test_an_older_or_foreign_key_is_not_taken() -> None:
     other.exchange.receive(old, None, NOW)
     assert other.ring.current == key
     one.ring = KeyRing(new_cluster_key().rotated())
-    (foreign,) = Exchange(one.roster, one.tickets, one.ring).key_news()
+    (foreign,) = Exchange(one.roster, one.join_tokens, one.ring).key_news()
     with pytest.raises(BadRoster, match="of another mesh"):
         other.exchange.receive(foreign, None, NOW)
     assert other.ring.current == key
@@ -254,16 +254,16 @@ def test_a_long_revocation_list_is_sent_before_the_key() -> None:
 def test_a_token_record_that_would_outgrow_its_bounds_is_refused() -> None:
     """It was kept, and could not be read again: the node did not start any more."""
     side = Side(NEWCOMERS)
-    ticket, _ = side.tickets.issue(uses=1, life=60, issuer=NodeId("i"), now=NOW)
+    join_token, _ = side.join_tokens.issue(uses=1, life=60, issuer=NodeId("i"), now=NOW)
     for first in (0, MAX_CLAIMS):
         used = tuple((NodeId(f"n{number}"), 1) for number in range(first, first + MAX_CLAIMS))
-        forged = msgspec.structs.replace(ticket, used=used)
+        forged = msgspec.structs.replace(join_token, used=used)
         if first:
             with pytest.raises(BadRoster):
-                side.tickets.join([forged], NOW)
+                side.join_tokens.join([forged], NOW)
         else:
-            side.tickets.join([forged], NOW)
-    (held,) = side.tickets.all(NOW)
+            side.join_tokens.join([forged], NOW)
+    (held,) = side.join_tokens.all(NOW)
     held.check(NOW)
 
 
@@ -272,9 +272,9 @@ def test_a_token_record_that_would_outgrow_its_bounds_is_refused() -> None:
 )
 def test_the_ids_in_a_token_record_are_bounded(facts: dict[str, Any]) -> None:
     side = Side(NEWCOMERS)
-    ticket, _ = side.tickets.issue(uses=1, life=60, issuer=NodeId("i"), now=NOW)
+    join_token, _ = side.join_tokens.issue(uses=1, life=60, issuer=NodeId("i"), now=NOW)
     with pytest.raises(BadRoster):
-        side.tickets.join([msgspec.structs.replace(ticket, **facts)], NOW)
+        side.join_tokens.join([msgspec.structs.replace(join_token, **facts)], NOW)
 
 
 def test_a_revoked_node_cannot_undo_its_revocation() -> None:
@@ -297,6 +297,6 @@ def test_a_revoked_node_cannot_undo_its_revocation() -> None:
 
 def test_an_offer_of_the_roster_alone_gets_no_tokens() -> None:
     old, new = Exchange(Roster()), Side([])
-    new.tickets.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
+    new.join_tokens.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
     new.ring.rotate()
     assert new.exchange.receive(old.offer(), None, NOW) == ([], frozenset())

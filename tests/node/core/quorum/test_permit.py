@@ -30,8 +30,8 @@ def asked(gate: RunPermits, now: float) -> dict[NodeId, messages.PauseAsk]:
     return found
 
 
-def answer(ask: messages.PauseAsk, *strays: Job) -> messages.PauseTold:
-    return messages.PauseTold(ask.stamp, dict.fromkeys(ask.slots, TTL), [job.key for job in strays])
+def answer(ask: messages.PauseAsk, *not_leased: Job) -> messages.PauseTold:
+    return messages.PauseTold(ask.stamp, dict.fromkeys(ask.slots, TTL), [job.key for job in not_leased])
 
 
 def test_a_job_that_went_to_another_does_not_begin_with_the_others() -> None:

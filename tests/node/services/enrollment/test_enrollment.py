@@ -12,7 +12,7 @@ from node.problems import Refused
 from node.security.keyring import KeyRing
 from node.security.keys import new_cluster_key
 from node.security.roster import Roster
-from node.services.enrollment.enrollment import Admission
+from node.services.enrollment.admission import Admission
 
 
 async def test_clients_do_not_repeat_a_rotation_that_the_disk_refuses() -> None:

@@ -8,7 +8,7 @@ from structlog import get_logger
 from gossip.identity import NodeId
 from node.clock import wall_ms
 from node.core.task_view import instant
-from node.membership.admission import Enrollment
+from node.membership.enrollment import Enrollment
 from node.membership.membership import Membership
 from node.problems import refuse
 from node.runtime.sharing import keep
@@ -30,11 +30,11 @@ class Admission:
 
     async def issue(self, *, uses: int, life: float) -> IssuedToken:
         try:
-            ticket, token = await self._keep(lambda keeper: keeper.issue(uses=uses, life=life))
+            join_token, token = await self._keep(lambda enrollment: enrollment.issue(uses=uses, life=life))
         except BadRoster as error:
             raise refuse(409, "too-many-tokens", str(error)) from None
-        log.info("a join token was made", token=ticket.id, uses=uses, life=life)
-        shown = _shown(ticket)
+        log.info("a join token was made", token=join_token.id, uses=uses, life=life)
+        shown = _shown(join_token)
         return IssuedToken(
             id=shown.id,
             state=shown.state,
@@ -47,19 +47,21 @@ class Admission:
         )
 
     async def tokens(self) -> list[JoinToken]:
-        return [_shown(ticket) for ticket in await self._keep(lambda keeper: keeper.tickets())]
+        return [
+            _shown(join_token) for join_token in await self._keep(lambda enrollment: enrollment.join_tokens())
+        ]
 
     async def withdraw(self, token: str) -> JoinToken:
-        ticket = await self._keep(lambda keeper: keeper.withdraw(token))
-        if ticket is None:
+        join_token = await self._keep(lambda enrollment: enrollment.withdraw(token))
+        if join_token is None:
             raise refuse(
                 404, "not-found", f"there is no join token {token!r}; `collect token list` names them"
             )
         log.info("a join token was withdrawn", token=token)
-        return _shown(ticket)
+        return _shown(join_token)
 
     async def rotate(self) -> JoinKey:
-        key = await self._keep(lambda keeper: keeper.rotate())
+        key = await self._keep(lambda enrollment: enrollment.rotate())
         return JoinKey(mesh=key.mesh_id, generation=key.generation)
 
     async def revoke(self, node: str, *, keep_key: bool) -> Verdict:
@@ -69,7 +71,7 @@ class Admission:
             raise refuse(409, "oneself", "a node cannot shut itself out: ask another node to")
         await self._judge(entry.id, revoked=True)
         if not keep_key:
-            await self._keep(lambda keeper: keeper.rotate())
+            await self._keep(lambda enrollment: enrollment.rotate())
         return self._verdict(self._roster.entry(entry.id) or entry)
 
     async def readmit(self, node: str) -> Verdict:
@@ -81,7 +83,7 @@ class Admission:
         return [self._verdict(entry) for entry in self._roster.revoked()]
 
     async def _judge(self, node: NodeId, *, revoked: bool) -> None:
-        await self._keep(lambda keeper: keeper.judge(node, revoked=revoked))
+        await self._keep(lambda enrollment: enrollment.judge(node, revoked=revoked))
 
     async def _keep(self, act: Callable[[Enrollment], Coroutine[Any, Any, T]]) -> T:
         return await keep(self._membership, act)
@@ -103,20 +105,20 @@ class Admission:
         return found[0]
 
 
-def _shown(ticket: JoinTokenRecord) -> JoinToken:
+def _shown(join_token: JoinTokenRecord) -> JoinToken:
     return JoinToken(
-        id=ticket.id,
-        state=_state(ticket),
-        uses=ticket.uses,
-        used=[str(node) for node in ticket.order],
-        expires_at=instant(ticket.expires * 1000),
-        issued_by=ticket.issuer,
+        id=join_token.id,
+        state=_state(join_token),
+        uses=join_token.uses,
+        used=[str(node) for node in join_token.order],
+        expires_at=instant(join_token.expires * 1000),
+        issued_by=join_token.issuer,
     )
 
 
-def _state(ticket: JoinTokenRecord) -> Literal["open", "used", "expired", "withdrawn"]:
-    if ticket.withdrawn:
+def _state(join_token: JoinTokenRecord) -> Literal["open", "used", "expired", "withdrawn"]:
+    if join_token.withdrawn:
         return "withdrawn"
-    if len(ticket.used) >= ticket.uses:
+    if len(join_token.used) >= join_token.uses:
         return "used"
-    return "expired" if wall_ms() >= ticket.expires * 1000 else "open"
+    return "expired" if wall_ms() >= join_token.expires * 1000 else "open"

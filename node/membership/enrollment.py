@@ -14,7 +14,7 @@ from typing import Protocol
 from gossip.identity import NodeId
 from node.membership.roster_sync import Spread
 from node.security.commons import Commons, R
-from node.security.join_tokens import JoinTokenRecord, OneTimeToken, Tickets
+from node.security.join_tokens import JoinTokenRecord, JoinTokens, OneTimeToken
 from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey
 from node.security.roster import Entry, Roster
@@ -36,13 +36,13 @@ class Enrollment:
         *,
         ring: KeyRing,
         roster: Roster,
-        tickets: Tickets,
+        join_tokens: JoinTokens,
         spread: Spread,
         addresses: Callable[[], Sequence[str]],
         save: Save,
     ) -> None:
         self._me = me
-        self._ring, self._roster, self._tickets, self._spread = ring, roster, tickets, spread
+        self._ring, self._roster, self._join_tokens, self._spread = ring, roster, join_tokens, spread
         self._addresses = addresses
         self._save = save
 
@@ -56,21 +56,21 @@ class Enrollment:
         """Make a token that admits `uses` nodes within `life` seconds. Raises BadRoster if
         there are too many tokens.
         """
-        ticket, secret = self._tickets.issue(uses=uses, life=life, issuer=self._me, now=time.time())
-        await self.share(self._tickets, ticket)
+        join_token, secret = self._join_tokens.issue(uses=uses, life=life, issuer=self._me, now=time.time())
+        await self.share(self._join_tokens, join_token)
         key = self._ring.current
         token = OneTimeToken(tuple(self._addresses()), secret, key.join_server.public, key.mesh_id)
-        return ticket, token
+        return join_token, token
 
-    async def tickets(self) -> list[JoinTokenRecord]:
-        return self._tickets.all(time.time())
+    async def join_tokens(self) -> list[JoinTokenRecord]:
+        return self._join_tokens.all(time.time())
 
     async def withdraw(self, id_: str) -> JoinTokenRecord | None:
         """Make a token invalid. Returns None if there is no such token."""
-        ticket = self._tickets.withdraw(id_, time.time())
-        if ticket is not None:
-            await self.share(self._tickets, ticket)
-        return ticket
+        join_token = self._join_tokens.withdraw(id_, time.time())
+        if join_token is not None:
+            await self.share(self._join_tokens, join_token)
+        return join_token
 
     async def rotate(self) -> ClusterKey:
         """Make a new cluster key. All earlier join tokens stop working.
@@ -79,11 +79,13 @@ class Enrollment:
         """
         key, now = self._ring.rotate(), time.time()
         withdrawn = [
-            self._tickets.withdraw(ticket.id, now) for ticket in self._tickets.all(now) if ticket.good(now)
+            self._join_tokens.withdraw(join_token.id, now)
+            for join_token in self._join_tokens.all(now)
+            if join_token.good(now)
         ]
         await asyncio.to_thread(self._save)
         self._spread.key_news()
-        self._spread.record_news(self._tickets, *filter(None, withdrawn))
+        self._spread.record_news(self._join_tokens, *filter(None, withdrawn))
         return key
 
     async def judge(self, node: NodeId, *, revoked: bool) -> Entry | None:
