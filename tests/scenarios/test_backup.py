@@ -11,7 +11,7 @@ import pytest
 
 from node.security.keys import boot_floor
 from tests.scenarios import ledgers
-from tests.scenarios.mesh import Mesh, Node, cluster, finished, look, submit, until
+from tests.scenarios.mesh import Mesh, Node, Place, cluster, finished, look, submit, until
 
 pytestmark = pytest.mark.processes
 
@@ -88,9 +88,13 @@ async def test_an_old_backup_rejoins_under_a_new_boot(tmp_path: Path) -> None:
 
 
 async def test_a_backup_under_a_clock_that_is_behind_stops_and_then_rejoins(tmp_path: Path) -> None:
-    """The life after the backup had a boot far ahead of the clock: neither clock nor counter can know it."""
+    """The life after the backup had a boot far ahead of the clock: neither clock nor counter can know it.
+
+    Members object for `gossip_to_dead` seconds, and believe the node afterwards (tests/gossip/test_boots.py). In the
+    profile `local` that time can be shorter than a start on a busy host.
+    """
     backup = tmp_path / "backup"
-    async with Mesh(tmp_path) as mesh:
+    async with Mesh(tmp_path, place=lambda _: Place(flags=("--profile", "lan"))) as mesh:
         restored, other, _ = mesh.nodes
         await _stop(restored)
         shutil.copytree(restored.data, backup)
