@@ -1,8 +1,10 @@
 """With REQUIRE_ALL=1 in the environment nothing may be skipped: what is missing is a failure. Several processes get the
 tests in the order that `tests.dealing` gives."""
 
+import gc
 import os
 import tempfile
+import warnings
 from collections.abc import Generator
 from typing import Any
 
@@ -38,6 +40,17 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
     report = yield
     _require(report)
     return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None]:
+    """Some tests allow a driver to forget a socket. Free it behind them, or its warning fails any later test."""
+    yield
+    if item.get_closest_marker("filterwarnings") and not (
+        nextitem and nextitem.get_closest_marker("filterwarnings")
+    ):
+        with warnings.catch_warnings(action="ignore", category=ResourceWarning):
+            gc.collect()
 
 
 def _require(report: Any) -> None:
