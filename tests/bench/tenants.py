@@ -89,7 +89,7 @@ async def shares(url: str) -> None:
             await change(owner, heavy, weight=3, running=None)
             await change(owner, light, weight=1, running=None)
             await _next_tasks(owner, 15_000)  # the nodes have leased some under the old weights
-            done = await _next_tasks(owner, 20_000)
+            done = await _next_tasks(owner, 100_000)  # many bundles, so that a single one does not decide
             print(f"weights {heavy} : {light} = 3 : 1 give {done[heavy] / done[light]:.2f} : 1")
 
 
