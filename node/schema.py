@@ -109,7 +109,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     ] = None
     rate_key: Annotated[
         Name | None,
-        about("All tasks with this key share the requests that the setting `rates.KEY` allows.", "shop"),
+        about("All tasks with this key share one rate: the setting `rates.KEY`, or else `rate`.", "shop"),
     ] = None
     concurrency: Annotated[
         Count | None, about("Shards that run at once. By default all of them; with a `rate`, 8.", 4)

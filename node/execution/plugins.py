@@ -139,7 +139,9 @@ class JobPlugins:
         options = self._options(kind, self.spec.source, _WORDS, self.source)
         budget, key = self.budget, self.spec.limits.rate_key
         if key and self._host.ask is not None:
-            budget = SharedRate(self._host.ask, rate_name(self.job.tenant, key), budget)
+            budget = SharedRate(
+                self._host.ask, rate_name(self.job.tenant, key), budget, self.spec.limits.rate
+            )
         return kind, self._context(self.source, options, budget)
 
     async def sink(self, index: int) -> Sink:

@@ -21,10 +21,13 @@ def rate_name(tenant: str, key: str) -> str:
 
 
 class SharedRate:
-    """A `Budget`. `own`: the limit of the shard itself, which holds too."""
+    """A `Budget`. `own`: the limit of the shard itself, which holds too.
 
-    def __init__(self, ask: Ask, key: str, own: Budget) -> None:
-        self._ask, self._key, self._own = ask, key, own
+    `rate`: that of the task. It is shared if the settings have no rate for the key.
+    """
+
+    def __init__(self, ask: Ask, key: str, own: Budget, rate: float | None = None) -> None:
+        self._ask, self._key, self._own, self._rate = ask, key, own, rate
         self._round_trip = 0.0
         """The shortest so far. A distant node is always late by so much, which keeps the turns apart."""
 
@@ -43,7 +46,8 @@ class SharedRate:
 
     async def _turn(self, amount: float) -> bool:
         asked, usual = boottime(), self._round_trip
-        given, wait, interval = await self._ask("rate.ask", {"key": self._key, "amount": amount})
+        question = {"key": self._key, "amount": amount, "rate": self._rate}
+        given, wait, interval = await self._ask("rate.ask", question)
         took = boottime() - asked
         self._round_trip = min(usual or took, took)
         await asyncio.sleep(wait if given else wait * (0.5 + random.random()))  # so no shard is always first

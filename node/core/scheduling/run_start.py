@@ -179,7 +179,7 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int) -> Job
     return Job(
         key=run.job_key(str(work.id), shard),
         tenant=work.tenant,
-        spec=_with_rate_key(run.effective, limits.rate_key),
+        spec=_with_rate_key(run.effective, limits.rate_key, limits.rate),
         token=run.token,
         attempt=shard.attempt,
         generation=run.generation,
@@ -209,12 +209,12 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int) -> Job
     )
 
 
-def _with_rate_key(effective: Effective, key: str | None) -> bytes:
-    """The spec of a run. The user may have changed the key since it began."""
+def _with_rate_key(effective: Effective, key: str | None, rate: float | None) -> bytes:
+    """The spec of a run. The user may have changed the key or its rate since it began."""
     spec = effective.spec
-    if key == spec.limits.rate_key:
+    if key == spec.limits.rate_key and (key is None or rate == spec.limits.rate):
         return effective.raw
-    return json.encode(structs.replace(spec, limits=structs.replace(spec.limits, rate_key=key)))
+    return json.encode(structs.replace(spec, limits=structs.replace(spec.limits, rate_key=key, rate=rate)))
 
 
 def _plans_more(run: LiveRun, shard: LiveShard) -> bool:

@@ -63,10 +63,10 @@ class SharedRates:
         self._host, self._life = host, uuid.uuid4().hex
         self.turns: dict[str, Turns] = {}
 
-    def rate(self, key: str) -> float:
-        """Raises Refused 409."""
-        if (rate := self._host.settings.get(RATES, key)) is None:
-            remedy = f"an admin sets one with `collect config set rates.{key} 50/s`"
+    def rate(self, key: str, of_task: float | None) -> float:
+        """The setting, or else the rate of the task. Raises Refused 409."""
+        if (rate := self._host.settings.get(RATES, key) or of_task) is None:
+            remedy = f"add limits.rate, or have an admin set one with `collect config set rates.{key} 50/s`"
             raise refuse(409, "no-rate", f"limits.rate_key {key!r} has no rate; {remedy}")
         return rate
 
@@ -83,7 +83,7 @@ class SharedRates:
     async def give(self, arguments: dict[str, Any]) -> tuple[bool, float, float]:
         """What `Turns.take` says, and the seconds between two turns."""
         key, now = arguments["key"], boottime()
-        rate, turns = self.rate(key), self.turns.setdefault(key, Turns())
+        rate, turns = self.rate(key, arguments.get("rate")), self.turns.setdefault(key, Turns())
         if turns.until < now + TTL - AHEAD and (turns.renewal is None or turns.renewal.done()):
             turns.renewal = asyncio.create_task(self._lock(key, turns))
         return (*turns.take(arguments["amount"], rate * USED, now), 1 / rate)

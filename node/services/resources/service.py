@@ -49,7 +49,7 @@ class Resources(Service):
     async def _check_rate_keys(self, tenant: str, specs: Sequence[bytes]) -> None:
         for spec in (decode_spec(raw) for raw in specs if b'"rate_key"' in raw):
             if key := spec.limits.rate_key:
-                self._rates.rate(rate_name(tenant, key))
+                self._rates.rate(rate_name(tenant, key), spec.limits.rate)
                 source = spec.source["plugin"]
                 if not getattr(self.host.registry.find("collector", source), "budgeted", False):
                     detail = f"limits.rate_key {key!r}: the source {source} does not count its requests"

@@ -39,7 +39,8 @@ async def test_a_missed_turn_is_not_used(monkeypatch: pytest.MonkeyPatch) -> Non
     assert delays == []
 
 
-async def test_tasks_wait_for_each_other_until_the_rate_is_raised(tmp_path: Path) -> None:
+@pytest.mark.parametrize("setting", [True, False])
+async def test_tasks_wait_for_each_other_until_the_rate_is_raised(tmp_path: Path, setting: bool) -> None:
     requests = []
 
     async def answer(request: web.BaseRequest) -> web.Response:
@@ -53,7 +54,10 @@ async def test_tasks_wait_for_each_other_until_the_rate_is_raised(tmp_path: Path
             task = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": "shop"}}
             with pytest.raises(ProblemError, match=r"collect config set rates\.shop"):
                 await client.submit(task)
-            await client.request("PUT", "/v1/config/rates.shop", dict, body=encode({"value": "1/h"}))
+            if setting:
+                await client.request("PUT", "/v1/config/rates.shop", dict, body=encode({"value": "1/h"}))
+            else:
+                task["limits"] = {"rate_key": "shop", "rate": "1/h"}
             with pytest.raises(ProblemError, match="does not count its requests"):
                 await client.submit({**task, "source": {"plugin": "bench"}})
             tasks = [await client.submit(task) for _ in range(3)]
