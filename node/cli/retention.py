@@ -47,9 +47,9 @@ def erase(
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
 ) -> int:
-    """Delete records from the sinks and dead letters of tasks, such as those of a person. Exit code 3: some may remain.
+    """Delete records from the sinks and dead letters of tasks, such as those of a person.
 
-    For example:
+    Exit code 1: no record matches. Exit code 3: some may remain. For example:
 
         collect erase email ann@example.com --plan
         collect erase customer_id 17 42 --task orders
@@ -94,4 +94,9 @@ def _sweep(path: str, body: dict[str, Any], tenant: str | None, output: Output, 
         for one in found
     ]  # fmt: skip
     emit(found, rows, output)
+    if "field" in body and not any(one.records or one.dead_letters or one.problem for one in found):
+        raise Failure(
+            f"no record has such a value in the field {body['field']!r}, so nothing is erased; "
+            "if you expected some, spell the field and the values exactly as the sink has them"
+        )
     return PARTLY if any(one.problem for one in found) else OK

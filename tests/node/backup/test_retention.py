@@ -47,8 +47,10 @@ def test_a_person_is_erased(collect: Terminal) -> None:
     collected(collect, "people")
     collect("erase who ann", USAGE)
     collect("erase who ann --task people --tenant other --yes", FAILED)
-    for flag, found in (("--plan", 1), ("--yes", 1), ("--yes", 0)):
-        assert counts(collect.json(f"erase who ann --task people {flag}")) == [(0, found, found)]
+    assert "in the field 'woh'" in collect("erase woh bob --task people --yes", FAILED)
+    for flag in ("--plan", "--yes"):
+        assert counts(collect.json(f"erase who ann --task people {flag}")) == [(0, 1, 1)]
+    assert "nothing is erased" in collect("erase who ann --task people --yes", FAILED)
     assert collect.published("people") == [1, 2]
     assert '"ann"' not in collect("audit -o json")
     collect("backup drill")
