@@ -47,6 +47,9 @@ class Folder:
         if all(os.access(name, os.F_OK, dir_fd=descriptor) for name in OF_A_NODE):
             self.close()
             raise Outside(errno.EACCES, "is the data directory of a node")
+        if private and self._is_private("."):
+            self.close()
+            raise Outside(errno.EACCES, "belongs to this node")
 
     def __del__(self) -> None:
         self.close()
@@ -103,7 +106,7 @@ class Folder:
 class Tree:
     """A root and everything below it. Paths are relative to it. All methods raise OSError.
 
-    `private`: files that cannot be opened or replaced.
+    `private`: files and folders that cannot be opened or replaced.
     """
 
     def __init__(self, root: Path, private: Sequence[Path] = ()) -> None:

@@ -31,8 +31,8 @@ MARKER = ".collect-root"
 class FolderRoots:
     """The roots of a node: name -> folder. A folder need not exist yet.
 
-    `private`: files in them that no task may open, such as the key of a certificate. The data directories of nodes are
-    closed to tasks in any case.
+    `private`: files and folders in them that no task may open, such as the key of a certificate. The data directories
+    of nodes are closed to tasks in any case.
     """
 
     def __init__(self, roots: Mapping[str, Path], private: Iterable[Path] = ()) -> None:
@@ -56,7 +56,7 @@ class FolderRoots:
         real = _inside(self._folder(path), relative, root)
         if (
             real.name in RESERVED
-            or real in {private.resolve() for private in self.private}
+            or any(real.is_relative_to(private.resolve()) for private in self.private)
             or of_a_node(real)
         ):
             raise _refusal(f"path {path!r}: belongs to a node, so tasks cannot use it; use another folder")
@@ -85,7 +85,7 @@ class FolderRoots:
 
 
 def roots_of(config: "Config") -> FolderRoots:
-    """The roots of a node with this configuration. Its node.toml and all its keys are closed to tasks."""
+    """The roots of a node with this configuration. Its node.toml, its keys and its backup are closed to tasks."""
     passwords = (store.password_file for store in config.stores.values())
     keys = (
         config.source,
@@ -94,8 +94,19 @@ def roots_of(config: "Config") -> FolderRoots:
         config.http.tls_key,
         config.mesh.key_file,
         *config.encryption.files,
+        _backup_in_a_root(config),
     )
     return FolderRoots({name: root.path for name, root in config.roots.items()}, filter(None, keys))
+
+
+def _backup_in_a_root(config: "Config") -> Path | None:
+    """Tasks look at each private path. So leave out a folder elsewhere: it may be a share that hangs."""
+    if not config.backup.url or "://" in config.backup.url:
+        return None
+    folder = Path(config.backup.url).resolve()
+    return (
+        folder if any(folder.is_relative_to(root.path.resolve()) for root in config.roots.values()) else None
+    )
 
 
 def split(path: str) -> tuple[str, str]:

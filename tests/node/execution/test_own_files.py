@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from node.backup.objects import new_keys
 from node.config.config import load
 from node.execution.roots import FolderRoots, roots_of
 from plugins.api import Permanent
@@ -41,3 +42,22 @@ def test_no_task_creates_the_files_of_a_node(name: str, tmp_path: Path) -> None:
         FolderRoots({"default": tmp_path}).resolve(name)
     with pytest.raises(Outside):
         FolderStore(FolderRoots({"default": tmp_path}), name).make_folder("")
+
+
+def test_no_task_enters_the_backup(tmp_path: Path) -> None:
+    (tmp_path / "node.toml").write_text(f'[backup]\nurl = "backup"\nrecipients = ["{new_keys().recipient}"]')
+    for name in ("backup", "backup-of-shop"):
+        (tmp_path / name / "day").mkdir(parents=True)
+        (tmp_path / name / "day" / "object").touch()
+    (tmp_path / "link").symlink_to("backup/day")
+    roots = roots_of(load(None, {}, {}, cwd=tmp_path))
+    tree, _ = roots.tree("")
+    assert tree.find("**/object") == ["backup-of-shop/day/object"]
+    assert roots.resolve("backup-of-shop/day").is_dir()
+    for folder in ("backup", "backup/day", "link"):
+        with pytest.raises(Permanent, match="belongs to a node"):
+            roots.resolve(f"{folder}/new.db")
+        with pytest.raises(Outside):
+            tree.open(f"{folder}/object")
+        with pytest.raises(Outside):
+            tree.folder(f"{folder}/new", make=True)
