@@ -24,6 +24,8 @@ from plugins.options import AnySecret, about
 CHUNK = 1 << 20
 """Bytes. If twice as many are unread, the program waits."""
 LONGEST_LINE = 64 << 20
+LINGER = 5.0
+"""Seconds to wait for more output after a program has ended. A child, such as `tee`, may still pass some on."""
 LOGGED = 20
 """Warnings and errors of one process that go to the node's log. All are counted."""
 INHERITED = re.compile(r"HOME|LANG|LC_\w+|TZ|SSL_CERT_\w+|REQUESTS_CA_BUNDLE|(?i:(https?|no)_proxy)")
@@ -111,7 +113,7 @@ class Process:
                 await asyncio.sleep(0.02)  # a slow program should not cause a batch for each line
         if self._process.returncode == 0:  # otherwise the last line may be cut off
             yield [rest]
-        await asyncio.wait([self._errors], timeout=5)
+        await asyncio.wait([self._errors], timeout=LINGER)
         self._check()
 
     def note(self, line: str) -> None:
@@ -164,7 +166,7 @@ class Process:
         seconds = self._context.options.timeout
         try:
             async with asyncio.timeout(seconds):
-                chunk = await self._output.read(CHUNK)
+                chunk = await self._chunk()
                 while not chunk and self._process.poll() is None:
                     await asyncio.sleep(0.005)
         except TimeoutError:
@@ -173,6 +175,21 @@ class Process:
                 code="timeout",
             ) from None
         return chunk
+
+    async def _chunk(self) -> bytes:
+        """Empty: the output is closed, or only a silent child of the ended program keeps it open.
+
+        The wait has several steps, because one step can expire on a busy event loop although output is there.
+        """
+        left = steps = 5
+        while left:
+            if self._process.poll() is not None:
+                left -= 1
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LINGER / steps):
+                    return await self._output.read(CHUNK)
+        self._context.log("a program has ended, but its child keeps the output open", program=self.name)
+        return b""
 
     async def _listen(self, errors: asyncio.StreamReader) -> None:
         while not errors.at_eof():

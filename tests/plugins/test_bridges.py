@@ -115,6 +115,21 @@ async def test_a_program_waits_for_its_reader_and_ends_with_its_children(bridge:
     await until(lambda: has_ended(child), "the child has ended")
 
 
+async def test_a_child_that_keeps_the_output_open_is_not_awaited(
+    bridge: Bridge, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("plugins.bridges.process.LINGER", 0.1)
+    script = """sleep 600 & sleep 0.3; printf '{"id": 1}'"""
+    assert ids(await read(await bridge.make(ExecSource, script, timeout=30))) == [1]
+    with pytest.raises(Retryable, match="exit status 3"):
+        await read(await bridge.make(ExecSource, "sleep 600 & exit 3", timeout=30))
+
+
+async def test_a_child_may_pass_on_the_last_records(bridge: Bridge, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plugins.bridges.process.LINGER", 60)
+    assert ids(await read(await bridge.make(ExecSource, """(sleep 0.2; echo '{"id": 1}') &"""))) == [1]
+
+
 def has_ended(process: psutil.Process) -> bool:
     try:
         return process.status() == psutil.STATUS_ZOMBIE
