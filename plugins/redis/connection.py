@@ -1,5 +1,6 @@
 """Connects to Redis, and turns the driver's errors into errors that tell a user what to do."""
 
+import asyncio
 import contextlib
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
@@ -63,6 +64,23 @@ class Connection:
         redis, self._redis = self._redis, None
         if redis is not None:
             await redis.aclose()
+
+
+class Cancellation:
+    """Notices that the current task was cancelled, even if the driver has swallowed the error.
+
+    The driver sends with `asyncio.wait_for`. Before Python 3.12 that drops a cancellation that comes as the sending
+    ends. An idle source would then ignore a pause until its next record.
+    """
+
+    def __init__(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._task, self._before = task, task.cancelling()
+
+    def check(self) -> None:
+        if self._task.cancelling() > self._before:
+            raise asyncio.CancelledError
 
 
 class RedisSource:

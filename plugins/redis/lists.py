@@ -22,7 +22,7 @@ from plugins.api import (
 )
 from plugins.messages import Format, read
 from plugins.options import Idle, about
-from plugins.redis.connection import RedisOptions, RedisSource, explained
+from plugins.redis.connection import Cancellation, RedisOptions, RedisSource, explained
 from plugins.redis.values import text
 
 if TYPE_CHECKING:
@@ -79,6 +79,7 @@ class RedisList(RedisSource):
         """Elements until there are no new ones for a while."""
         options, clock = self._options, asyncio.get_running_loop().time
         position, begun = context.resume, int(str(context.resume or 0).partition(".")[0])
+        cancellation = Cancellation()
         with explained(options):
             redis = await self._begin(context.request.task)
             count = self._stored = begun
@@ -86,6 +87,7 @@ class RedisList(RedisSource):
             while options.idle == "never" or clock() - changed < float(options.idle):
                 bodies = await self._take(redis, most)
                 if not bodies:
+                    cancellation.check()
                     continue
                 found = [read(body, options.format) for body in bodies]
                 count += len(bodies)

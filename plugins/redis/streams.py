@@ -12,7 +12,7 @@ import msgspec
 
 from plugins.api import Batch, CollectContext, Dropped, Stream
 from plugins.options import Idle, about
-from plugins.redis.connection import RedisOptions, RedisSource, explained
+from plugins.redis.connection import Cancellation, RedisOptions, RedisSource, explained
 from plugins.redis.values import text, texts
 
 if TYPE_CHECKING:
@@ -57,6 +57,7 @@ class RedisStream(RedisSource):
         options, since = self._options, context.request.since
         known = context.resume or (since.value if since is not None else None)
         clock, position = asyncio.get_running_loop().time, context.resume
+        cancellation = Cancellation()
         with explained(options):
             redis = await self._connection.redis()
             last, count = await self._ends(redis)
@@ -75,6 +76,7 @@ class RedisStream(RedisSource):
             while options.idle == "never" or clock() - changed < float(options.idle):
                 answer: Any = await redis.xread({options.key: place.id}, count=most, block=int(PAUSE * 1000))
                 if not answer:
+                    cancellation.check()
                     continue
                 entries = answer[0][1]
                 records = [{"_id": text(name), **texts(fields)} for name, fields in entries]

@@ -1,5 +1,6 @@
 """What the Redis plugins say when something is wrong, and how Redis values become records."""
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -7,6 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 from redis import Redis
+from redis.asyncio import Connection
 
 from plugins.api import (
     Batch,
@@ -180,3 +182,22 @@ async def test_a_commit_is_due_before_the_memory_is_full() -> None:
         await sink.write(Batch(stream="", records=[{"id": 1}] * 500, start=None, end=1, bytes=500))
         batches += 1
     assert batches == 20
+
+
+@pytest.mark.parametrize(("kind", "command"), [(RedisStream, b"XREAD"), (RedisList, b"BLMOVE")])
+async def test_an_idle_source_ends_if_it_is_cancelled_while_it_sends(
+    redis: str, client: Any, monkeypatch: pytest.MonkeyPatch, kind: type[RedisSource], command: bytes
+) -> None:
+    send = Connection._send_packed_command
+
+    async def send_and_cancel(connection: Connection, parts: list[bytes]) -> None:
+        await send(connection, parts)
+        if command in b"".join(parts) and not reading.cancelling():
+            reading.cancel()
+
+    monkeypatch.setattr(Connection, "_send_packed_command", send_and_cancel)
+    if kind is RedisStream:
+        client.xgroup_create("orders", "group", mkstream=True)
+    reading = asyncio.create_task(collected(kind, redis, key="orders", idle=10))
+    with pytest.raises(asyncio.CancelledError):
+        await reading
