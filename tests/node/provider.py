@@ -22,6 +22,7 @@ KEY = rsa.generate_private_key(65537, 2048)
 RULES = [
     {"claim": "email", "value": "boss@example.com", "role": "admin"},
     {"claim": "groups", "value": "data", "role": "viewer"},
+    {"claim": "groups", "value": "sales", "role": "admin", "tenant": "sales"},
 ]
 
 

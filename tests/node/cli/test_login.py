@@ -1,7 +1,9 @@
 """`collect login`, with a real node and a provider on loopback."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,9 +14,17 @@ from node.cli.app import run
 from node.cli.failures import FAILED, OK
 from node.client.login import login_file
 from tests.node.provider import Provider, provider_of
-from tests.node.running import RunningNode
+from tests.node.running import RunningNode, ready
 
 Capture = pytest.CaptureFixture[str]
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    """A node of their own, because a tenant changes what other commands print."""
+    with closing(RunningNode(tmp_path_factory.mktemp("node"))) as made:
+        made.run(ready(made.app))
+        yield made
 
 
 @pytest.fixture
@@ -48,6 +58,23 @@ async def test_later_commands_have_the_role_of_the_rule(
     assert "hush" not in capsys.readouterr().out
     assert await collect("access list") == FAILED
     assert (await collect("logout"), await collect("access list")) == (OK, OK)
+
+
+async def test_a_rule_with_a_tenant_gives_its_role_only_there(provider: Provider, capsys: Capture) -> None:
+    provider.claims["groups"] = ["sales"]
+    assert await collect("login --port 0") == FAILED
+    assert "collect tenant create sales" in capsys.readouterr().err
+    assert await collect("tenant create sales") == OK
+    assert await collect("access create outsider --role viewer") == OK
+    task = "name = 'outside'\nsource.plugin = 'bench'\nsink.plugin = 'discard'"
+    await asyncio.to_thread(Path("task.toml").write_text, task)
+    assert (await collect("submit task.toml"), await collect("show outside")) == (OK, OK)
+    capsys.readouterr()
+    assert (await collect("login --port 0"), await collect("access list")) == (OK, OK)
+    said = capsys.readouterr().out
+    assert "admin of sales" in said
+    assert "outsider" not in said
+    assert (await collect("show outside"), await collect("config list")) == (FAILED, FAILED)
 
 
 @pytest.mark.parametrize(
