@@ -96,7 +96,11 @@ async def backlog(node: Node, rng: random.Random) -> None:
     """Tasks that wait for a disk that no node has."""
     placement = {"region": "eu", "labels": {"disk": "none"}}
     for _ in range(BACKLOG // LINES):
-        lines = [json.dumps(unnamed(rng.randbytes(TEXT).hex(), placement=placement)) for _ in range(LINES)]
+        specs = [unnamed(rng.randbytes(8).hex(), placement=placement) for _ in range(LINES)]
+        lines = [
+            json.dumps(spec | {"source": spec["source"] | {"null": [rng.randbytes(TEXT).hex()]}})
+            for spec in specs
+        ]
         async with node.client() as client:
             answer = await client.submit_batch("\n".join(lines).encode())
         assert answer.accepted == LINES, answer.rejected[:1]
