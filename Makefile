@@ -19,7 +19,7 @@ FUZZ_UPDATES ?= 1000000
 export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: help demo test servers check docs sim sim-day sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page bench-tenants pictures fmt lock audit dist deploy-test
-.PHONY: connectors bench-crawl bench-rates
+.PHONY: connectors bench-crawl bench-rates bench-concurrency
 
 help:
 	@echo "make demo   start three nodes here, collect real input through them, kill one, compare the result"
@@ -30,6 +30,7 @@ help:
 	@echo "make pictures  take the pictures of the web page for docs/"
 	@echo "make bench-page  how soon the web page is ready with a million tasks"
 	@echo "make bench-rates  what a target sees of nodes that share its rate, under faults"
+	@echo "make bench-concurrency  adaptive against fixed concurrency, at a target whose capacity changes"
 	@echo "make sim    SEEDS=300 SEED=1 SECONDS=600 NODES=0 (0: 5 to 7): the simulator over the code that ships"
 	@echo "make sim-day  HOURS=24: the share of submits that three simulated nodes answer, with a fault a minute"
 	@echo "make sim-mutants  CAP=2000: plant each bug of the catalogue, and see the simulator find it"
@@ -85,6 +86,10 @@ pictures: $(VENV)/ready
 
 bench-rates: $(VENV)/ready
 	$(BIN)/python -m tests.scenarios.rate_figures
+
+bench-concurrency: $(VENV)/ready
+	$(BIN)/python -m tests.bench.concurrency workers
+	$(BIN)/python -m tests.bench.concurrency speed
 
 bench-page: $(VENV)/ready
 	$(BIN)/python -m tests.page.bench

@@ -109,7 +109,11 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     ] = None
     rate_key: Annotated[
         Name | None,
-        about("All tasks with this key share one rate: the setting `rates.KEY`, or else `rate`.", "shop"),
+        about(
+            "All tasks with this key share one rate: the setting `rates.KEY`, or else `rate`. "
+            "They also share the setting `concurrency.KEY`.",
+            "shop",
+        ),
     ] = None
     concurrency: Annotated[
         Count | None, about("Shards that run at once. By default all of them; with a `rate`, 8.", 4)

@@ -319,6 +319,12 @@ class Budget(Protocol):
     async def take(self, amount: float = 1) -> None: ...
 
 
+class Permit(msgspec.Struct):
+    """Allows one request. Set `outcome` to the seconds that it took, and whether the target was overloaded."""
+
+    outcome: tuple[float, bool] | None = None
+
+
 class Network(Protocol):
     """The `[network]` rules of the node, for plugins that open their own connections."""
 
@@ -440,6 +446,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     rules for other connections; None: no rules. `locks`: named locks; None if the host has none. `clock`: returns
     seconds since the epoch. `log(event, **fields)`: writes a structured log line.
     `isolated`: the task belongs to a tenant that must reach nothing but `roots`, `http` and `network`.
+    `permit`: for the source of a task with a `rate_key`. Send each request within `async with context.permit()` to
+    keep to the concurrency of the target. It takes from `budget` by itself.
     """
 
     options: Any
@@ -456,6 +464,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     programs: Mapping[str, Program] = {}
     known: Mapping[str, Sequence[str]] = {}
     isolated: bool = False
+    permit: Callable[[], AbstractAsyncContextManager[Permit]] | None = None
 
 
 @runtime_checkable

@@ -137,12 +137,13 @@ class JobPlugins:
         """The class of the source, and what to initialize it with."""
         kind = self._host.registry.collector(self.source)
         options = self._options(kind, self.spec.source, _WORDS, self.source)
-        budget, key = self.budget, self.spec.limits.rate_key
+        context, key = self._context(self.source, options, self.budget), self.spec.limits.rate_key
         if key and self._host.ask is not None:
-            budget = SharedRate(
-                self._host.ask, rate_name(self.job.tenant, key), budget, self.spec.limits.rate
+            shared = SharedRate(
+                self._host.ask, rate_name(self.job.tenant, key), self.budget, self.spec.limits.rate
             )
-        return kind, self._context(self.source, options, budget)
+            context = msgspec.structs.replace(context, budget=shared, permit=shared.permit)
+        return kind, context
 
     async def sink(self, index: int) -> Sink:
         kind, context = self.sink_setup(index)

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 from plugins.api import Permanent, PluginContext
 from plugins.http import cached
 from plugins.http.fetch import Answer, Request, fetch
+from plugins.http.permit import permitted
 from plugins.http.sign_in import Auth, Grant, session_of
 
 
@@ -34,8 +35,9 @@ class Client:
     async def _send(self, request: Request) -> Answer:
         if self._context.http is None:
             raise Permanent("this host offers no HTTP session to plugins", code="network")
-        await self._context.budget.take(1)
-        answer = await fetch(self._context.http(), request)
+        async with permitted(self._context) as answered:
+            answer = await fetch(self._context.http(), request)
+            answered(answer.status)
         self._context.metrics.count("requests")
         return answer
 

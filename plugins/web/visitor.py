@@ -7,7 +7,7 @@ links to videos and archives.
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from yarl import URL
@@ -17,6 +17,7 @@ from plugins.http.answer import LONGEST_WAIT, seconds_until
 from plugins.http.cached import validators
 from plugins.http.client import Client
 from plugins.http.fetch import REDIRECTS, Request, explained, read_body
+from plugins.http.permit import permitted
 from plugins.web.options import CrawlOptions
 from plugins.web.page import Page, read_html, read_sitemap, restrict
 from plugins.web.urls import absolute, origin_of
@@ -94,14 +95,19 @@ class Visitor:
             await self._learn_rules(server, origin_of(url))
         if server.robots is not None and not server.robots.can_fetch(url, self._options.user_agent):
             return Dropped("robots.txt forbids it", example=url)
-        await self._context.budget.take(1)
-        await server.wait()
+        async with permitted(self._context, server.wait) as answered:
+            return await self._get(url, answered, start=start, known=known)
+
+    async def _get(
+        self, url: str, answered: Callable[[int], None], *, start: bool, known: Page | None
+    ) -> Page | Dropped:
         self._context.metrics.count("requests")
         request = self._request(url, known.validators if known else {})
         with explained(request):
             async with self._session.get(
                 request.url, headers=request.headers, allow_redirects=False, timeout=self._timeout
             ) as response:
+                answered(response.status)
                 if known is not None and response.status == 304:
                     self._context.metrics.count("unchanged")
                     return known

@@ -72,21 +72,30 @@ class SharedRates:
 
     async def ask(self, arguments: dict[str, Any]) -> Any:
         """Get a turn for a shard on this node."""
+        return await self.call_keeper("rate.give", arguments)
+
+    async def call_keeper(self, operation: str, arguments: dict[str, Any]) -> Any:
+        """The answer of the node that gives the turns of the key. Raises Refused."""
         ownership = self._host.core.ownership
         storing = [node for node in ownership.live() if ownership.members[node].meta.weight]
         keeper = choose(arguments["key"], dict.fromkeys(sorted(storing or ownership.live()), 0.0))
         try:
-            return await self._host.rpc.call(keeper or ownership.me, "rate.give", arguments, timeout=AHEAD)
+            return await self._host.rpc.call(keeper or ownership.me, operation, arguments, timeout=AHEAD)
         except NoAnswer as error:
             raise refuse(503, "no-turn", str(error)) from None
 
     async def give(self, arguments: dict[str, Any]) -> tuple[bool, float, float]:
         """What `Turns.take` says, and the seconds between two turns."""
         key, now = arguments["key"], boottime()
-        rate, turns = self.rate(key, arguments.get("rate")), self.turns.setdefault(key, Turns())
+        rate = self.rate(key, arguments.get("rate"))
+        return (*self.hold(key, now).take(arguments["amount"], rate * USED, now), 1 / rate)
+
+    def hold(self, key: str, now: float) -> Turns:
+        """Begin to take or renew the lock of the key, if that is due."""
+        turns = self.turns.setdefault(key, Turns())
         if turns.until < now + TTL - AHEAD and (turns.renewal is None or turns.renewal.done()):
             turns.renewal = asyncio.create_task(self._lock(key, turns))
-        return (*turns.take(arguments["amount"], rate * USED, now), 1 / rate)
+        return turns
 
     async def _lock(self, key: str, turns: Turns) -> None:
         asked, name = boottime(), self._host.config.node.name

@@ -8,6 +8,7 @@ from node.execution.shared_rate import rate_name
 from node.problems import refuse
 from node.schema import Count, Volume
 from node.service import Host, Metric, Service
+from node.services.resources.permits import TARGET_CONCURRENCY, SharedPermits
 from node.services.resources.rates import RATES, SharedRates
 from node.spec.effective import decode_spec
 
@@ -37,19 +38,27 @@ MEMORY: Setting[int | None] = Setting(
 
 
 class Resources(Service):
-    settings = (CONCURRENCY, NODE_CONCURRENCY, MEMORY, RATES)
+    settings = (CONCURRENCY, NODE_CONCURRENCY, MEMORY, RATES, TARGET_CONCURRENCY)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         host.settings.listen("limits.", self._limit_node)
         self._rates = SharedRates(host)
-        self.calls = {"rate.ask": self._rates.ask, "rate.give": self._rates.give}
+        self._permits = SharedPermits(host, self._rates)
+        self.calls = {
+            "rate.ask": self._rates.ask,
+            "rate.give": self._rates.give,
+            "permit.limits": self._permits.limits,
+            "permit.ask": self._permits.ask,
+            "permit.give": self._permits.give,
+        }
         self.checks = (self._check_rate_keys,)
 
     async def _check_rate_keys(self, tenant: str, specs: Sequence[bytes]) -> None:
         for spec in (decode_spec(raw) for raw in specs if b'"rate_key"' in raw):
             if key := spec.limits.rate_key:
-                self._rates.rate(rate_name(tenant, key), spec.limits.rate)
+                if self._permits.setting(name := rate_name(tenant, key)) is None:
+                    self._rates.rate(name, spec.limits.rate)
                 source = spec.source["plugin"]
                 if not getattr(self.host.registry.find("collector", source), "budgeted", False):
                     detail = f"limits.rate_key {key!r}: the source {source} does not count its requests"
@@ -57,9 +66,14 @@ class Resources(Service):
 
     async def metrics(self) -> Iterable[Metric]:
         about = "Requests that this node has allowed for a rate_key."
+        limit = "Requests that this node allows at once for a rate_key."
         return [
             Metric("collect_rate_turns_total", "counter", about, turns.given, {"key": key})
             for key, turns in self._rates.turns.items()
+        ] + [
+            Metric("collect_target_allowed_requests", "gauge", limit, permits.limit(setting), {"key": key})
+            for key, permits in self._permits.permits.items()
+            if (setting := self._permits.setting(key))
         ]
 
     def _limit_node(self) -> None:

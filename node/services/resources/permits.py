@@ -1,0 +1,120 @@
+"""Limits the requests that all tasks on all nodes have open at a target.
+
+The node that gives the turns of a key also gives its permits, under the same lock, first come first served. A shard
+renews its permit while its request is open. So the permit of a dead shard ends, and a node that takes over learns of
+the open requests while it waits for the lock.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+from collections import defaultdict
+from typing import Any
+
+import msgspec
+
+from node.clock import boottime
+from node.config.setting import Setting
+from node.problems import refuse
+from node.schema import Count
+from node.service import Host
+from node.services.resources.adaptive_limit import AdaptiveLimit
+from node.services.resources.rates import AHEAD, RATES, TTL, SharedRates
+
+
+class Concurrency(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    max: Count
+    adaptive: bool = False
+
+
+TARGET_CONCURRENCY: Setting[Concurrency | None] = Setting(
+    "concurrency.*",
+    Concurrency,
+    None,
+    "Requests that all tasks with this `rate_key` may have open at once, such as `{max = 16, adaptive = true}`.",
+)
+
+
+@dataclasses.dataclass
+class _Claim:
+    """`until`: when it ends unless it is renewed. `round`: of the adaptive limit, when the permit was given."""
+
+    until: float = 0.0
+    round: int = -1
+    given: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+
+
+class Permits:
+    """Of one key, by the ids that shards give their requests."""
+
+    def __init__(self) -> None:
+        self.open: dict[str, _Claim] = {}
+        self.waiting: dict[str, _Claim] = {}
+        self._adaptive = AdaptiveLimit()
+
+    def limit(self, setting: Concurrency) -> int:
+        return min(self._adaptive.value, setting.max) if setting.adaptive else setting.max
+
+    def claim(self, request: str, now: float) -> asyncio.Event:
+        """Queue the request, or keep its place. The event is set when it has a permit."""
+        claim = self.open.get(request) or self.waiting.setdefault(request, _Claim())
+        claim.until = now + TTL
+        return claim.given
+
+    def renew(self, request: str, now: float) -> None:
+        self.open.setdefault(request, _Claim()).until = now + TTL
+
+    def release(self, request: str, setting: Concurrency, outcome: tuple[float, bool] | None) -> None:
+        """`outcome`: the seconds of the request, and whether the target was overloaded."""
+        self.waiting.pop(request, None)
+        claim = self.open.pop(request, None)
+        if setting.adaptive and outcome and claim and claim.round == self._adaptive.round:
+            most = setting.max if self.waiting else self.limit(setting)  # an unused limit must not grow
+            self._adaptive.observe(outcome[0], overloaded=outcome[1], most=most)
+
+    def admit(self, setting: Concurrency, now: float) -> None:
+        self.open = {request: claim for request, claim in self.open.items() if claim.until > now}
+        while self.waiting and len(self.open) < self.limit(setting):
+            request = next(iter(self.waiting))
+            if (claim := self.waiting.pop(request)).until > now:
+                self.open[request], claim.round = claim, self._adaptive.round
+                claim.given.set()
+
+
+class SharedPermits:
+    def __init__(self, host: Host, rates: SharedRates) -> None:
+        self._host, self._rates = host, rates
+        self.permits: defaultdict[str, Permits] = defaultdict(Permits)
+
+    def setting(self, key: str) -> Concurrency | None:
+        return self._host.settings.get(TARGET_CONCURRENCY, key)
+
+    async def limits(self, arguments: dict[str, Any]) -> tuple[bool, bool]:
+        """Whether the key has a limit of concurrency, and whether it has a rate."""
+        key = arguments["key"]
+        return self.setting(key) is not None, self._host.settings.get(RATES, key) is not None
+
+    async def ask(self, arguments: dict[str, Any]) -> Any:
+        """Claim, renew or release a permit for a shard on this node."""
+        return await self._rates.call_keeper("permit.give", arguments)
+
+    async def give(self, arguments: dict[str, Any]) -> bool:
+        """False: claim it again. Raises Refused 503 without the lock."""
+        key, request, now = arguments["key"], arguments["request"], boottime()
+        if (setting := self.setting(key)) is None:
+            return True
+        permits, lock, given = self.permits[key], self._rates.hold(key, now), None
+        match arguments["action"]:
+            case "claim":
+                given = permits.claim(request, now)
+            case "renew":
+                permits.renew(request, now)
+            case _:
+                permits.release(request, setting, arguments["outcome"])
+        if lock.until <= now:
+            raise refuse(503, "no-turn", lock.trouble)
+        permits.admit(setting, now)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(AHEAD / 2):
+                return given is None or await given.wait()
+        return False

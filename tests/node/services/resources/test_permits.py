@@ -1,0 +1,117 @@
+"""Tasks with one `rate_key` share its permits. `make bench-concurrency` measures the adaptive limit."""
+
+import asyncio
+import random
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from node.client.client import Client, encode
+from node.services.resources.adaptive_limit import AdaptiveLimit
+from node.services.resources.permits import Concurrency, Permits
+from node.services.resources.rates import TTL
+from tests.node.running import RunningNode, over, ready
+from tests.node.transport.kit import until
+
+
+def settled(limit: AdaptiveLimit, latency: Callable[[int], float | None]) -> float:
+    """The mean limit after a while. `latency`: with so many open requests; None: the target refuses."""
+    values = []
+    for _ in range(6000):
+        seconds = latency(limit.value)
+        limit.observe(seconds or 0, overloaded=seconds is None, most=64)
+        values.append(limit.value)
+    return sum(values[3000:]) / 3000
+
+
+def test_the_limit_follows_the_workers_of_a_target_whatever_their_speed() -> None:
+    limit = AdaptiveLimit()
+    assert 20 <= settled(limit, lambda n: 0.1 * max(1, n / 20)) <= 30
+    assert 2 <= settled(limit, lambda n: 0.1 * max(1, n / 2)) <= 3
+    assert 10 <= settled(limit, lambda n: 0.1 * max(1, n / 10)) <= 15
+    assert 10 <= settled(limit, lambda n: 2.0 * max(1, n / 10)) <= 15
+    assert 10 <= settled(limit, lambda n: 0.1 * max(1, n / 10)) <= 15
+
+
+def test_the_limit_stays_near_where_errors_begin() -> None:
+    chance = random.Random(1)
+    assert 8 <= settled(AdaptiveLimit(), lambda n: 0.1 if chance.random() < 10 / n else None) <= 11
+
+
+def test_scattered_latency_is_no_overload() -> None:
+    chance = random.Random(1)
+    assert 55 <= settled(AdaptiveLimit(), lambda _: chance.expovariate(10)) <= 64
+
+
+def test_permits_are_given_in_order_and_end_unless_they_are_renewed() -> None:
+    permits, two = Permits(), Concurrency(max=2)
+    permits.renew("of the node before", 0)
+    for request in "abcd":
+        permits.claim(request, 0)
+    permits.admit(two, 0)
+    assert list(permits.open) == ["of the node before", "a"]
+    permits.renew("a", 1)
+    for request in "dc":
+        permits.claim(request, 1)
+    permits.admit(two, TTL)
+    assert list(permits.open) == ["a", "c"]
+    permits.release("a", two, None)
+    permits.admit(two, TTL)
+    assert list(permits.open) == ["c", "d"]
+
+
+def test_an_unused_limit_does_not_grow() -> None:
+    permits, setting = Permits(), Concurrency(max=9, adaptive=True)
+    for _ in range(100):
+        permits.claim("alone", 0)
+        permits.admit(setting, 0)
+        permits.release("alone", setting, (0.1, False))
+    assert permits.limit(setting) == 1
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    with closing(RunningNode(tmp_path_factory.mktemp("n"), settings={"network.allow": "127.0.0.0/8"})) as one:
+        yield one
+
+
+@pytest.mark.parametrize("plugin", ["http", "crawl"])
+async def test_tasks_wait_until_the_limit_is_raised(
+    node: RunningNode, plugin: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.services.resources.permits.TTL", 600)
+    requests, go = [], asyncio.Event()
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.path == "/slow":
+            requests.append(request)
+            await go.wait()
+        if plugin == "crawl":
+            return web.Response(text="<title>a</title>", content_type="text/html")
+        return web.json_response([{"n": 1}])
+
+    async def allow(most: int) -> None:
+        await client.request(
+            "PUT", f"/v1/config/concurrency.{plugin}", dict, body=encode({"value": {"max": most}})
+        )
+
+    async def submit(path: str, **limits: Any) -> str:
+        url = str(target.make_url(path))
+        source = {"plugin": plugin, **({"urls": [url]} if plugin == "crawl" else {"url": url})}
+        return (await client.submit({"source": source, "sink": {"plugin": "discard"}, "limits": limits})).id
+
+    await ready(node.app)
+    async with RawTestServer(answer) as target, Client([node.url]) as client:
+        await allow(2)
+        tasks = [await submit("/slow", rate_key=plugin) for _ in range(5)]
+        await until(lambda: len(requests) >= 2, "the permits are used")
+        await over(client, await submit("/"))
+        assert len(requests) == 2
+        await allow(3)
+        await until(lambda: len(requests) == 3, "the new permit is used")
+        go.set()
+        assert {(await over(client, task)).state for task in tasks} == {"succeeded"}
