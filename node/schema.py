@@ -242,6 +242,10 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
         about("When to run: five-field cron, or `every` and a duration. By default once, now.", "every 5m"),
     ] = None
     timezone: Annotated[str, about("The time zone of a cron schedule.", "Europe/Berlin")] = "UTC"
+    spread: Annotated[
+        Seconds | None,
+        about("Tasks with the same schedule start at different times, each up to so much later.", "10m"),
+    ] = None
     overlap: Annotated[
         Literal["skip", "queue"],
         about(

@@ -11,7 +11,7 @@ import msgspec
 from node.schema import TaskSpec
 from node.spec.model import SpecContext
 from node.spec.problems import Problems
-from node.spec.schedule import check_schedule, zone
+from node.spec.schedule import MAX_INTERVAL, check_schedule, zone
 from plugins import ordering
 
 T = TypeVar("T")
@@ -23,7 +23,7 @@ PAUSE_NEEDS = 3
 
 def check_rules(spec: TaskSpec, context: SpecContext, problems: Problems) -> None:
     """Check everything except plugins."""
-    if spec.schedule is not None or spec.timezone != "UTC":
+    if spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
         _check_schedule(spec, problems)
     _check_mode(spec, problems)
     if spec.range is not None:
@@ -66,6 +66,12 @@ def _check_schedule(spec: TaskSpec, problems: Problems) -> None:
     if spec.schedule is not None:
         _parse(check_schedule, spec.schedule, "/schedule", problems)
     _parse(zone, spec.timezone, "/timezone", problems)
+    if spec.spread and spec.schedule is None:
+        problems.add(
+            "/spread", "has no meaning without a schedule", remedy="add a schedule, or remove spread"
+        )
+    elif spec.spread and spec.spread > MAX_INTERVAL:
+        problems.add("/spread", "is too long", value=spec.spread, allowed="at most 366d")
 
 
 def _check_mode(spec: TaskSpec, problems: Problems) -> None:

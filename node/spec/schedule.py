@@ -9,11 +9,13 @@ both changes.
 """
 
 import functools
+import hashlib
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
+from node.schema import TaskSpec
 from node.spec.units import duration
 
 SCHEDULE_FORM = 'five-field cron such as "*/5 * * * *", or "every 5m"'
@@ -79,6 +81,16 @@ def next_instant(schedule: str, timezone: str, after: datetime) -> datetime:
     same = found is not None and found[1] == following
     _found[schedule, timezone] = (min(after, found[0]) if same and found else after, following)
     return following
+
+
+def next_start(spec: TaskSpec, task: object, after: datetime) -> datetime:
+    """Like `next_instant`, but later by the task's part of `spread`. Its name decides the part, or else its id."""
+    assert spec.schedule is not None
+    if not spec.spread:
+        return next_instant(spec.schedule, spec.timezone, after)
+    digest = hashlib.blake2b(f"{spec.tenant}/{spec.name or task}".encode(), digest_size=4).digest()
+    delay = timedelta(seconds=int(spec.spread * int.from_bytes(digest) / 2**32))
+    return next_instant(spec.schedule, spec.timezone, after - delay) + delay
 
 
 def _next_in_cron(schedule: str, timezone: str, after: datetime) -> datetime:

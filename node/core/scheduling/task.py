@@ -12,7 +12,7 @@ from node.core.scheduling.rates import concurrent, rate_share
 from node.core.scheduling.run import LiveRun, LiveShard
 from node.schema import TaskSpec
 from node.spec.effective import Effective, program_of
-from node.spec.schedule import instant_name, next_instant
+from node.spec.schedule import instant_name, next_start
 from sharding.ids import TaskId
 from state import merge
 from state.entries import Batch, TaskFacts
@@ -292,10 +292,8 @@ class LiveTask:
         return found
 
     def next_after(self, ms: int) -> int:
-        spec = self.effective.spec
-        assert spec.schedule is not None
         after = dt.datetime.fromtimestamp(ms / 1000, dt.UTC)
-        return int(next_instant(spec.schedule, spec.timezone, after).timestamp() * 1000)
+        return int(next_start(self.effective.spec, self.id, after).timestamp() * 1000)
 
     def next_run_ms(self, wall_ms: int) -> int:
         """The next instant that has no run. A clock that was ahead may have run some too early."""

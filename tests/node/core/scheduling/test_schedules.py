@@ -1,5 +1,7 @@
 """Scheduled runs: when they start, when they overlap, and what happens to missed ones."""
 
+from collections import Counter
+
 import pytest
 
 from node.core.user_facts import run_name, wish
@@ -45,6 +47,13 @@ def test_a_schedule_runs_at_each_instant(desk: Desk) -> None:
     assert until_plan(desk, 300) == []
     desk.wish(task, "run", run="back")
     assert until_plan(desk, 120)[0] == "back"
+
+
+def test_spread_delays_each_task_by_a_fixed_time(desk: Desk) -> None:
+    for name in "abcd":
+        desk.submit(spec("many", name=name, **EVERY, spread=60), name=name)
+    seconds = Counter(run[-3:-1] for run in until_plan(desk, 180))
+    assert sorted(seconds.values()) == [3, 3, 6], "two of these names get the same second"
 
 
 @pytest.mark.parametrize(("overlap", "runs"), [("skip", 0), ("queue", 3)])
