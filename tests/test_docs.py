@@ -50,7 +50,8 @@ def test_new_mail(tmp_path: Path) -> None:
     )
     assert [record["subject"] for record in found] == ["15", "16", "17", "18", "19"]
 '''
-SLEEP = "sleep() { command sleep 2; until curl -fs $COLLECT_URL/readyz >&2; do command sleep 0.1; done; }"
+READY = "python3 -c 'import sys, urllib.request as r; r.urlopen(sys.argv[1])' $COLLECT_URL/readyz 2>/dev/null"
+SLEEP = f"sleep() {{ command sleep 2; until {READY}; do command sleep 0.3; done; }}"
 """Waits until the node is ready, however busy this host is."""
 
 
