@@ -88,7 +88,7 @@ class Doctor(Service):
         """The other node has read its clock before this one does, so a slow answer never looks like a wrong clock."""
         member = self.host.core.ownership.members[node]
         try:
-            with contextlib.suppress(Refused):  # an older version
+            with contextlib.suppress(Refused):  # the node did not answer
                 into.skew[member.meta.name] = (
                     await self.host.rpc.call(node, "time", {}, timeout=WITHIN) - time.time()
                 )
