@@ -310,7 +310,7 @@ class App:
     def _notices(self) -> Iterable[str]:
         if "default" not in self.config.roots:
             yield NO_FILES
-        self._address.look()
+        self._address.check()
         yield from filter(None, (self.isolation.warning, self._address.warning))
 
     def _discover(self, start: Start) -> None:
@@ -369,7 +369,7 @@ class App:
                 return
             if self.stop_conditions.lost(joining=not self.health.compared):
                 return
-            self.isolation.look(
+            self.isolation.check(
                 boottime(),
                 others=len(self.core.ownership.live() - {self.me}),
                 why=self.seeds.failures | known.failures,

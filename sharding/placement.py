@@ -50,11 +50,11 @@ class Placement:
     """The ranking of the candidates for every slot. Immutable; each slot is ranked when it is first asked for."""
 
     __slots__ = (
+        "_by_region",
         "_cache",
         "_columns",
         "_copies",
         "_holders",
-        "_homes",
         "_zones",
         "candidates",
         "replicas",
@@ -67,9 +67,9 @@ class Placement:
         self.slots = slots
         self._columns = [(c.id, c.weight, _distances(c.id, slots)) for c in self.candidates]
         self._zones = {c.id: f"{c.region}/{c.zone}" if c.zone else "" for c in self.candidates}
-        self._homes: dict[str, list[_Column]] = {}
+        self._by_region: dict[str, list[_Column]] = {}
         for candidate, column in zip(self.candidates, self._columns, strict=True):
-            self._homes.setdefault(candidate.region, []).append(column)
+            self._by_region.setdefault(candidate.region, []).append(column)
         self._cache: dict[int, tuple[NodeId, ...]] = {}
         self._copies: dict[int, NodeId | None] = {}
         self._holders: dict[int, tuple[NodeId, ...]] = {}
@@ -88,17 +88,17 @@ class Placement:
 
     def region_has_no_members(self, slot: int) -> bool:
         """Returns True if no member of the slot's home region ranks."""
-        return region_of(slot) not in self._homes
+        return region_of(slot) not in self._by_region
 
     def keepers(self, slot: int) -> list[NodeId]:
         """The nodes that can be replicas of the slot."""
-        return [node for node, _, _ in self._homes.get(region_of(slot), self._columns)]
+        return [node for node, _, _ in self._by_region.get(region_of(slot), self._columns)]
 
     def owners(self, slot: int) -> tuple[NodeId, ...]:
         """The replicas of the slot, the preferred one first. Fewer than R if there are not enough members."""
         found = self._cache.get(slot)
         if found is None:
-            columns = self._homes.get(region_of(slot), self._columns)
+            columns = self._by_region.get(region_of(slot), self._columns)
             found = self._cache[slot] = self._spread(_ranked(columns, slot))
         return found
 
@@ -109,9 +109,9 @@ class Placement:
         if slot not in self._copies:
             home = region_of(slot)
             others = [
-                column for region, columns in self._homes.items() if region != home for column in columns
+                column for region, columns in self._by_region.items() if region != home for column in columns
             ]
-            there = bool(others) and home in self._homes
+            there = bool(others) and home in self._by_region
             self._copies[slot] = _ranked(others, slot)[0] if there else None
         return self._copies[slot]
 

@@ -84,8 +84,8 @@ class App:
     async def run(self, read: Callable[[], list[str] | None]) -> None:
         loop = asyncio.get_running_loop()
         loop.add_reader(sys.stdin.fileno(), self.pressed, read)
-        works = [self.fetch(), self.glance(), self.paint(), *[watcher.follow() for watcher in self.watchers]]
-        beside = [asyncio.create_task(work) for work in works]
+        loops = [self.fetch(), self.glance(), self.paint(), *[watcher.follow() for watcher in self.watchers]]
+        beside = [asyncio.create_task(loop) for loop in loops]
         stop = asyncio.create_task(self.done.wait())
         try:
             ended, _ = await asyncio.wait([*beside, stop], return_when=asyncio.FIRST_COMPLETED)

@@ -16,7 +16,7 @@ from node.schema import ROLES
 from node.security.access_tokens import PREFIX, AccessTokens, is_damaged, verifier_of
 
 EVERY = 0.25
-"""Seconds between two looks for tokens that have become invalid."""
+"""Seconds between two checks for tokens that have become invalid."""
 
 
 class TokenBearers:

@@ -30,7 +30,7 @@ from state.storage.durable import replace_file
 
 FILE = "api.token"
 EVERY = 2.0
-"""Seconds between two looks at the token's source."""
+"""Seconds between two checks of the token's source."""
 TELL_EVERY = 10.0
 """Seconds between two log lines about wrong tokens."""
 OWNER = Caller(FILE, ROLES[-1])

@@ -8,7 +8,7 @@ from pathlib import Path
 log = logging.getLogger(__name__)
 
 EVERY = 5.0
-"""Seconds between two looks at the files."""
+"""Seconds between two checks of the files."""
 
 
 Stamp = tuple[int, int, int]
@@ -37,9 +37,9 @@ class Certificate:
         """Look at the files for as long as the node runs."""
         while True:
             await asyncio.sleep(EVERY)
-            self.look()
+            self.check()
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Take the files if they have changed; the old pair stays where the new one cannot be used."""
         stamp = self._stamp()
         if stamp == self._seen:

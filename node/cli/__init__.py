@@ -5,7 +5,7 @@ A command calls the HTTP API through `node.client` and stores nothing. Its docst
     app             the list of commands; runs one and returns its exit code
     session         options that all commands share, and the call to a node
     contexts        which nodes and which token a command uses
-    look            list, show, why, errors
+    show            list, show, why, errors
     control         pause, resume, retry, cancel, delete
     submit          submit; spec_files reads the task files
     watch           watch, wait

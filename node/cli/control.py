@@ -14,9 +14,9 @@ import msgspec
 from cyclopts import Parameter
 
 from node.cli.failures import FAILED, OK, USAGE, Failure, problem_text, refusal_code
-from node.cli.look import Ending, emit_tasks, task_line
 from node.cli.output import Format, table
 from node.cli.session import DEFAULT, Endpoint, Flag, Ids, Many, Output, call, exit_code
+from node.cli.show import Ending, emit_tasks, task_line
 from node.schema import Task
 from node.spec.units import duration
 from state.portions import in_portions

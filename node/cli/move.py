@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from node.client.client import Client
 
 POLL, STOP_WITHIN = 0.2, 120.0
-"""Seconds: between two looks at a paused task, and until its shards must have stopped."""
+"""Seconds: between two checks of a paused task, and until its shards must have stopped."""
 
 
 def move(

@@ -4,9 +4,9 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from node.cli.failures import FAILED, OK, PARTLY, Failure
-from node.cli.look import Names, with_names
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
+from node.cli.show import Names, with_names
 from node.schema import Finding, VerifyLine, VerifySummary
 
 if TYPE_CHECKING:

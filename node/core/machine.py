@@ -246,7 +246,7 @@ class Core:
                 self.steward.reports(sender, reports)
             case messages.Holding(keys):
                 self.steward.leasing.holding(sender, keys)
-            case messages.Noted(keys):
+            case messages.Acknowledged(keys):
                 self.executor.acknowledged(keys)
             case messages.PauseAsk(jobs=jobs):
                 self.leases.asked(
@@ -312,7 +312,7 @@ class Core:
     def write(
         self, slot: int, facts: Sequence[tuple[str | None, str, Fact]], now: float, wall_ms: int
     ) -> int:
-        """Write a user's facts. Returns the ticket that a later `Settled` effect names."""
+        """Write a user's facts. Returns the id that a later `Settled` effect names."""
         self._clock(now, wall_ms)
         return self.replicator.write(slot, facts, now)
 
@@ -394,7 +394,7 @@ class Core:
                 if isinstance(effect, Send) and effect.message.since > self.protocol_of(effect.to):
                     continue
                 if isinstance(effect, Settled):
-                    self.steward.settled(effect.ticket, effect.level)
+                    self.steward.settled(effect.write_id, effect.level)
                     local = True
                 out.append(effect)
             if not local:

@@ -222,17 +222,17 @@ class JobLoop(Generic[T]):
         self._ready = False
 
     def _watch(self) -> None:
-        """Have the event loop call `_look` as soon as this lane waits, so that another lane can take the next
+        """Have the event loop call `_open_if_needed` as soon as this lane waits, so that another lane can take the next
         job.
         """
         if not self._watched:
             self._watched = True
-            asyncio.get_running_loop().call_soon(self._look)
+            asyncio.get_running_loop().call_soon(self._open_if_needed)
 
-    def _look(self) -> None:
+    def _open_if_needed(self) -> None:
         self._watched = False
         if self._queue and len(self._turn) < BUSY:
             self._open()
         elif self._queue:
             self._watched = True
-            asyncio.get_running_loop().call_later(TURN, self._look)
+            asyncio.get_running_loop().call_later(TURN, self._open_if_needed)

@@ -9,7 +9,7 @@ import msgspec
 from node.execution.plugin_context import Ask
 
 EVERY = 0.5
-"""Seconds between two looks at a watched value."""
+"""Seconds between two checks of a watched value."""
 
 
 class PluginSettings:

@@ -62,7 +62,7 @@ class IsolationCheck:
         """Whether this node has met another member, or expects none."""
         return self._met or self._since is None
 
-    def look(
+    def check(
         self,
         now: float,
         *,
@@ -129,7 +129,7 @@ class AddressCheck:
         self._before: str | None = None
         self.warning: str | None = None
 
-    def look(self, addresses: Sequence[str] | None = None) -> None:
+    def check(self, addresses: Sequence[str] | None = None) -> None:
         """Update `warning`. Call this every few seconds. `addresses`: those of this host; None: look them up."""
         if not self._watched:
             return

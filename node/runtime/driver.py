@@ -186,9 +186,9 @@ class CoreDriver:
 
     def write(self, slot: int, facts: Iterable[Any]) -> "asyncio.Future[int]":
         """Write a user's facts. The future's result is the number of disks that hold them; 0: none in time."""
-        ticket = self.core.write(slot, list(facts), boottime(), wall_ms())
+        write_id = self.core.write(slot, list(facts), boottime(), wall_ms())
         future: asyncio.Future[int] = self._loop.create_future()
-        self._waiters[ticket] = future
+        self._waiters[write_id] = future
         self.flush()  # at once, for the same reason as in `_appended`
         return future
 
@@ -210,8 +210,8 @@ class CoreDriver:
                 self._jobs.stop_job(key, drain=drain)
             case Rate(key, rate):
                 self._jobs.pace_job(key, rate)
-            case Settled(ticket, level):
-                future = self._waiters.pop(ticket, None)
+            case Settled(write_id, level):
+                future = self._waiters.pop(write_id, None)
                 if future is not None and not future.done():
                     future.set_result(level)
             case Resend(to, ranges):
@@ -240,7 +240,7 @@ class CoreDriver:
         self.storage.append([item[3] for item in items], lambda places: self._appended(batch, names, places))
 
     def _appended(self, batch: int, names: list[tuple[int, str, int]], places: list[Location]) -> None:
-        released = self.storage.noted(names, places)
+        released = self.storage.appended(names, places)
         self.core.appended(batch, boottime(), wall_ms())
         if released:
             self.core.receive(self.core.me, messages.Envelopes(released), boottime(), wall_ms())

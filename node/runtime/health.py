@@ -86,7 +86,7 @@ def deaf(now: float, *, gossip: float, work: float) -> bool:
 
 
 class Lateness:
-    """How late the loop was at its worst within the last `WINDOW` seconds, from looks that should be `pace` apart."""
+    """How late the loop was at its worst within the last `WINDOW` seconds, from checks that should be `pace` apart."""
 
     WINDOW = 2.0
 

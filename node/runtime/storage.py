@@ -111,7 +111,7 @@ class Storage:
         """Why the log cannot be written now."""
         return self._writer.stalled
 
-    def noted(self, names: Sequence[Name], places: Sequence[Location]) -> list[bytes]:
+    def appended(self, names: Sequence[Name], places: Sequence[Location]) -> list[bytes]:
         """These envelopes are durable there. Returns the envelopes in the log that waited for one of them."""
         for name, place in zip(names, places, strict=True):
             self.places.note(*name, place)

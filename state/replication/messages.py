@@ -130,9 +130,9 @@ class SendBase(msgspec.Struct, frozen=True):
 
 
 class Settled(msgspec.Struct, frozen=True):
-    """The write `ticket` is durable on `level` disks. 0: it could not be made durable in time."""
+    """The write `write_id` is durable on `level` disks. 0: it could not be made durable in time."""
 
-    ticket: int
+    write_id: int
     level: int
 
 

@@ -155,9 +155,9 @@ class Replicator:
         self._outbox: dict[NodeId, list[bytes]] = {}
         self._batch = 0
         self._appending: dict[int, list[tuple[int, NodeId | None, list[tuple[int, str, int]]]]] = {}
-        self._tickets: dict[int, PendingWrite] = {}
+        self._writes: dict[int, PendingWrite] = {}
         self._by_envelope: dict[tuple[int, int], int] = {}
-        self._next_ticket = 0
+        self._last_write_id = 0
         self._overlap = Overlap(me)
         self._asked: dict[tuple[NodeId, int], float] = {}
         self._offered: dict[tuple[NodeId, int], float] = {}
@@ -176,24 +176,24 @@ class Replicator:
         return [node for node in self.placement.owners(slot) if node != self.me and node in self.live]
 
     def write(self, slot: int, facts: Iterable[tuple[str | None, str, Fact]], now: float) -> int:
-        """Writes facts of one slot. Returns the ticket that `Settled` will name."""
-        self._next_ticket += 1
-        ticket_id = self._next_ticket
+        """Writes facts of one slot. Returns the id that `Settled` will name."""
+        self._last_write_id += 1
+        write_id = self._last_write_id
         produced, changes = self.ledger(slot).write(self.writer, facts)
-        ticket = self._tickets[ticket_id] = PendingWrite(2, now + ACK_TIMEOUT)
+        write = self._writes[write_id] = PendingWrite(2, now + ACK_TIMEOUT)
         names = [(slot, str(item.author), item.seq) for item in produced]
         encoded = [envelopes.encode(item) for item in produced]
         self._pending.extend((*name, data) for name, data in zip(names, encoded, strict=True))
         for peer in self.peers(slot):
             self._outbox.setdefault(peer, []).extend(encoded)
-            ticket.peers[peer] = {(slot, seq) for _, _, seq in names}
+            write.peers[peer] = {(slot, seq) for _, _, seq in names}
             if names:
                 self.ack_latency.sent(peer, (slot, names[-1][2]), now)
         for _, _, seq in names:
-            self._by_envelope[slot, seq] = ticket_id
-        self._waiting.append((ticket_id, None, names))
+            self._by_envelope[slot, seq] = write_id
+        self._waiting.append((write_id, None, names))
         self._on_change(slot, changes, self.writer)
-        return ticket_id
+        return write_id
 
     def load(self, data: bytes) -> Envelope | None:
         """Applies an envelope from this node's log at start. Returns None if the ledger cannot take it, for
@@ -262,7 +262,7 @@ class Replicator:
     @property
     def unsettled(self) -> bool:
         """Returns True if a write of this node may not be on any disk yet."""
-        return bool(self._tickets)
+        return bool(self._writes)
 
     def barrier(self) -> int:
         """Returns a batch number. When `appended` is called with it, everything applied here until now is durable."""
@@ -275,28 +275,28 @@ class Replicator:
     def appended(self, batch: int) -> None:
         """The log has made a batch durable. Settles this node's writes and acknowledges those of others."""
         stored: dict[NodeId, list[tuple[int, str, int]]] = {}
-        for ticket_id, sender, names in self._appending.pop(batch, []):
+        for write_id, sender, names in self._appending.pop(batch, []):
             if sender is not None:
                 stored.setdefault(sender, []).extend(names)
-            elif (ticket := self._tickets.get(ticket_id)) is not None:
-                ticket.local = True
-                self._settle(ticket_id, ticket)
+            elif (write := self._writes.get(write_id)) is not None:
+                write.local = True
+                self._settle(write_id, write)
         for sender, names in stored.items():
             self._effects.append(Send(sender, messages.Stored(names)))
 
-    def _settle(self, ticket_id: int, ticket: PendingWrite, *, late: bool = False) -> None:
-        alone = not any(peer in self.live for peer in ticket.peers)
-        if late or ticket.level >= ticket.want or (ticket.local and alone):
-            del self._tickets[ticket_id]
-            self._effects.append(Settled(ticket_id, ticket.level))
+    def _settle(self, write_id: int, write: PendingWrite, *, late: bool = False) -> None:
+        alone = not any(peer in self.live for peer in write.peers)
+        if late or write.level >= write.want or (write.local and alone):
+            del self._writes[write_id]
+            self._effects.append(Settled(write_id, write.level))
 
     def tick(self, now: float) -> None:
         self._now = now
-        late = [(i, one) for i, one in self._tickets.items() if one.late(now, stalled=self.stalled)]
-        for ticket_id, ticket in late:
-            self._settle(ticket_id, ticket, late=True)
-        if late or len(self._by_envelope) > 4 * len(self._tickets) + 1000:
-            self._by_envelope = {k: i for k, i in self._by_envelope.items() if i in self._tickets}
+        late = [(i, one) for i, one in self._writes.items() if one.late(now, stalled=self.stalled)]
+        for write_id, write in late:
+            self._settle(write_id, write, late=True)
+        if late or len(self._by_envelope) > 4 * len(self._writes) + 1000:
+            self._by_envelope = {k: i for k, i in self._by_envelope.items() if i in self._writes}
         for peer in self.sync_schedule.due(self.live, self.synced, now):
             self._effects.append(Send(peer, messages.Digest(antientropy.root(self._common(peer)))))
             self._offer_strays(peer)
@@ -336,8 +336,8 @@ class Replicator:
         self.ack_latency.members(live)
         self.sync_schedule.members(live, far, now)
         self.placement, self.live = placement, live
-        for ticket_id, ticket in list(self._tickets.items()):
-            self._settle(ticket_id, ticket)
+        for write_id, write in list(self._writes.items()):
+            self._settle(write_id, write)
 
     # ---- receiving
 
@@ -380,16 +380,16 @@ class Replicator:
         for slot, author, seq in items:
             if author != self.writer:
                 continue
-            ticket_id = self._by_envelope.get((slot, seq))
-            ticket = self._tickets.get(ticket_id) if ticket_id is not None else None
-            if ticket_id is None or ticket is None:
+            write_id = self._by_envelope.get((slot, seq))
+            write = self._writes.get(write_id) if write_id is not None else None
+            if write_id is None or write is None:
                 continue
-            left = ticket.peers.get(sender)
+            left = write.peers.get(sender)
             if left is None:
                 continue
             left.discard((slot, seq))
             if not left:
-                self._settle(ticket_id, ticket)
+                self._settle(write_id, write)
 
     # ---- anti-entropy
 

@@ -66,15 +66,15 @@ class DeskDriver(CoreDriver):
         self._desk.flush()
 
     def write(self, slot: int, facts: Iterable[Any]) -> "asyncio.Future[int]":
-        ticket = self.core.write(slot, list(facts), self._desk.now, self._desk.wall)
+        write_id = self.core.write(slot, list(facts), self._desk.now, self._desk.wall)
         self.flush()
-        return self._loop.create_task(self._settled(ticket))
+        return self._loop.create_task(self._settled(write_id))
 
-    async def _settled(self, ticket: int) -> int:
-        while ticket not in self._desk.levels:
+    async def _settled(self, write_id: int) -> int:
+        while write_id not in self._desk.levels:
             await asyncio.sleep(0)
             self._wait()
-        return self._desk.levels[ticket]
+        return self._desk.levels[write_id]
 
 
 class Alone:

@@ -252,7 +252,7 @@ def queues_drain(world: "World") -> None:
     for node in world.members:
         replicator, executor, table = node.core.replicator, node.core.executor, node.core.steward.table
         left = {
-            "writes that wait": len(replicator._tickets),
+            "writes that wait": len(replicator._writes),
             "appends under way": len(replicator._appending),
             "unwritten": len(node.disk.pending),
             "leases": executor.running,

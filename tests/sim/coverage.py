@@ -100,7 +100,7 @@ def _of_replication(hits: Hits) -> list[Change]:
 
         return call
 
-    def settle(self: Replicator, ticket_id: int, ticket: Any, *, late: bool = False) -> None:
+    def settle(self: Replicator, write_id: int, write: Any, *, late: bool = False) -> None:
         hits["answer given up waiting"] += late
 
     def heads(self: Replicator, sender: Any, slots: Any, *, answer: bool) -> None:

@@ -39,9 +39,9 @@ def acknowledge_before_fsync() -> list[Change]:
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def write(self: Replicator, slot: int, facts: Any, now: float) -> int:
-            ticket: int = real(self, slot, facts, now)
-            self._tickets[ticket].local = True
-            return ticket
+            write_id: int = real(self, slot, facts, now)
+            self._writes[write_id].local = True
+            return write_id
 
         return write
 
@@ -90,10 +90,10 @@ def time_out_claims_two() -> list[Change]:
     """A write that nobody else confirmed in time is answered as if somebody had."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def settle(self: Replicator, ticket_id: int, ticket: Any, *, late: bool = False) -> None:
-            real(self, ticket_id, ticket, late=late)
+        def settle(self: Replicator, write_id: int, write: Any, *, late: bool = False) -> None:
+            real(self, write_id, write, late=late)
             if late:
-                self._effects[-1] = Settled(ticket_id, ticket.want)
+                self._effects[-1] = Settled(write_id, write.want)
 
         return settle
 

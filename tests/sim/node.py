@@ -48,7 +48,7 @@ class Watcher(Protocol):
     """Who is told what a node does, to hold the invariants against it."""
 
     def born(self, node: "SimNode") -> None: ...
-    def settled(self, node: "SimNode", ticket: int, level: int) -> None: ...
+    def settled(self, node: "SimNode", write_id: int, level: int) -> None: ...
     def member_changed(self, node: "SimNode", member: Member) -> None: ...
     def reported(self, node: "SimNode", key: JobKey) -> None: ...
 
@@ -219,12 +219,12 @@ class SimNode:
     # ---- events
 
     def write(self, slot: int, facts: Sequence[FactOf]) -> tuple[int, list[Name]]:
-        """Write a user's facts; the ticket, and the names of the envelopes that hold them."""
+        """Write a user's facts; the id of the write, and the names of the envelopes that hold them."""
         writer = self.core.writer
         heads = self.core.replicator.ledger(slot).heads
         before = heads.get(writer, 0)
-        ticket = self.core.write(slot, facts, self.now, self.wall)
-        return ticket, [(slot, str(writer), seq) for seq in range(before + 1, heads[writer] + 1)]
+        write_id = self.core.write(slot, facts, self.now, self.wall)
+        return write_id, [(slot, str(writer), seq) for seq in range(before + 1, heads[writer] + 1)]
 
     def _deliver(self, source: str, payload: bytes) -> None:
         if self.frozen:
@@ -352,8 +352,8 @@ class SimNode:
             case Keep(batch, items):
                 self.disk.content.promises += items
                 self._later(0.01, lambda: self._kept(batch))
-            case Settled(ticket, level):
-                self._watcher.settled(self, ticket, level)
+            case Settled(write_id, level):
+                self._watcher.settled(self, write_id, level)
             case _:
                 pass
 

@@ -63,8 +63,8 @@ class Watch:
         vars(node.core.steward)["handover"] = handover
         vars(node.core.steward.leasing)["_lease"] = leased
 
-    def settled(self, node: SimNode, ticket: int, level: int) -> None:
-        self.world.workload.settled(node, ticket, level)
+    def settled(self, node: SimNode, write_id: int, level: int) -> None:
+        self.world.workload.settled(node, write_id, level)
 
     def member_changed(self, node: SimNode, member: Member) -> None:
         """I14: only the subject raises its incarnation; what a node believes of a member never gets older.

@@ -66,16 +66,16 @@ class Workload:
 
     # ---- answers
 
-    def settled(self, node: SimNode, ticket: int, level: int) -> None:
-        answer = self._answers.pop((node.name, node.life, ticket), None)
+    def settled(self, node: SimNode, write_id: int, level: int) -> None:
+        answer = self._answers.pop((node.name, node.life, write_id), None)
         if answer is not None:
             answer(level)
 
     def _write(
         self, node: SimNode, slot: int, facts: list[FactOf], answer: Callable[[list[Name], int], None]
     ) -> list[Name]:
-        ticket, names = node.write(slot, facts)
-        self._answers[node.name, node.life, ticket] = functools.partial(answer, names)
+        write_id, names = node.write(slot, facts)
+        self._answers[node.name, node.life, write_id] = functools.partial(answer, names)
         node.flush()
         return names
 

@@ -87,7 +87,7 @@ class Rates(Message, frozen=True, array_like=True):
 
 class Reports(Message, frozen=True, array_like=True):
     """Executor -> steward: news of jobs. `credit`: how many (solo jobs, other jobs) the executor would take now.
-    Answer: Noted, for final reports.
+    Answer: Acknowledged, for final reports.
     """
 
     reports: list[Report]
@@ -102,7 +102,7 @@ class Holding(Message, frozen=True, array_like=True):
     keys: list[JobKey]
 
 
-class Noted(Message, frozen=True, array_like=True):
+class Acknowledged(Message, frozen=True, array_like=True, tag="Noted"):
     """Steward -> executor: these final reports are recorded, or no longer needed."""
 
     keys: list[JobKey]
@@ -194,7 +194,7 @@ AnyMessage = (
     | Rates
     | Reports
     | Holding
-    | Noted
+    | Acknowledged
     | Handover
     | Hold
     | Held
@@ -272,6 +272,7 @@ __all__ = [
     "PACKED",
     "PACK_FROM",
     "VERSION",
+    "Acknowledged",
     "Answer",
     "AnyMessage",
     "Archived",
@@ -291,7 +292,6 @@ __all__ = [
     "LeaseTold",
     "Message",
     "NodeFacts",
-    "Noted",
     "PauseAsk",
     "PauseTold",
     "Rates",

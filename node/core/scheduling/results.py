@@ -188,17 +188,17 @@ class Results:
         run.step.state = "succeeded"
         self._planned.append(work)
 
-    def flush_plans(self, tickets: dict[int, int]) -> None:
-        """The new plans were just written. Their runs continue when the tickets are settled."""
+    def flush_plans(self, write_ids: dict[int, int]) -> None:
+        """The new plans were just written. Their runs continue when the writes are settled."""
         for work in self._planned:
-            ticket = tickets.get(work.id.slot)
-            if ticket is not None:
-                self.waiting.setdefault(ticket, []).append(work)
+            write_id = write_ids.get(work.id.slot)
+            if write_id is not None:
+                self.waiting.setdefault(write_id, []).append(work)
         self._planned = []
 
-    def settled(self, ticket: int) -> list[LiveTask]:
+    def settled(self, write_id: int) -> list[LiveTask]:
         """Tasks whose plan is durable now."""
-        return self.waiting.pop(ticket, [])
+        return self.waiting.pop(write_id, [])
 
     def await_own_plan(self, work: LiveTask, run: LiveRun, facts: RunFacts) -> None:
         """This node gave the run away and has it back, without a restart in between. Its plan may not be on disk yet,
@@ -209,14 +209,14 @@ class Results:
             barrier = self.table.replicator.write(work.id.slot, (), self.table.now)
             self.waiting[barrier] = [work]
 
-    def wait_on(self, ticket: int) -> None:
-        """The disk was too slow for the ticket. Wait for an empty write instead, which is durable only after all
+    def wait_on(self, write_id: int) -> None:
+        """The disk was too slow for the write. Wait for an empty write instead, which is durable only after all
         earlier writes.
 
         Without that, a plan could be leased and then lost in a crash. A new plan would have other shards, and records
         that the old shards have committed would be collected twice.
         """
-        tasks = self.settled(ticket)
+        tasks = self.settled(write_id)
         if tasks:
             barrier = self.table.replicator.write(tasks[0].id.slot, (), self.table.now)
             self.waiting[barrier] = tasks
@@ -406,4 +406,4 @@ def _goes_on(shard: LiveShard, report: Report, retry: Retry, now: float) -> bool
 def acknowledged(sender: NodeId, reports: list[Report]) -> Send | None:
     """The message that confirms the final reports; None if there are none."""
     keys = [report.key for report in reports if report.state in FINAL]
-    return Send(sender, messages.Noted(keys)) if keys else None
+    return Send(sender, messages.Acknowledged(keys)) if keys else None

@@ -162,13 +162,13 @@ class SchedulerState:
         return bool(self.backlog.waiting or self.unrecorded or self._facts)
 
     def flush_facts(self) -> dict[int, int]:
-        """Pass the collected facts on to replication. Returns slot -> ticket."""
-        tickets: dict[int, int] = {}
+        """Pass the collected facts on to replication. Returns slot -> id of the write."""
+        write_ids: dict[int, int] = {}
         while self._facts:
             facts, self._facts = self._facts, {}
             for slot, items in facts.items():
-                tickets[slot] = self.replicator.write(slot, items, self.now)
-        return tickets
+                write_ids[slot] = self.replicator.write(slot, items, self.now)
+        return write_ids
 
     def wake(self, work: LiveTask, at: float) -> None:
         """Look at the task again at the time `at`."""

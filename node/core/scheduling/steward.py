@@ -128,14 +128,14 @@ class Steward:
         if answer is not None:
             self.table.effects.append(answer)
 
-    def settled(self, ticket: int, level: int) -> None:
+    def settled(self, write_id: int, level: int) -> None:
         """A write is durable on `level` disks, or the disk was too slow for it (0). Continue runs whose plan is on
         disk.
         """
         if not level:
-            self.results.wait_on(ticket)
+            self.results.wait_on(write_id)
             return
-        for work in self.results.settled(ticket):
+        for work in self.results.settled(write_id):
             run = work.run
             if run is None or run.phase != "wait":
                 continue

@@ -251,7 +251,7 @@ class LiveTask:
         resubmits = (request.at_ms for request in self.desired.requests if request.kind == "run")
         since = (self.entry.created_ms, self.desired.rescheduled_ms, self.seen_ms, *resubmits)
         valid = [ms for ms in since if 0 < ms <= wall_ms + SKEW_MS]
-        return max([*valid, *(ms for ms in self._noted() if ms <= wall_ms)], default=wall_ms)
+        return max([*valid, *(ms for ms in self._run_instants() if ms <= wall_ms)], default=wall_ms)
 
     def collect_due(self, wall_ms: int, grace_ms: int = 60_000) -> None:
         """Add the instants that have come to `due`, as `catch_up` and `overlap` say."""
@@ -297,13 +297,13 @@ class LiveTask:
 
     def next_run_ms(self, wall_ms: int) -> int:
         """The next instant that has no run. A clock that was ahead may have run some too early."""
-        noted = set(self._noted())
+        taken = set(self._run_instants())
         at = self.next_after(wall_ms)
-        while at in noted:
+        while at in taken:
             at = self.next_after(at)
         return at
 
-    def _noted(self) -> Iterator[int]:
+    def _run_instants(self) -> Iterator[int]:
         """The instants that have a run."""
         return (fact.scheduled_ms for facts in self.facts.runs.values() for fact in facts.facts.values())
 

@@ -12,7 +12,7 @@ from node.services.access.oidc import PROVIDER, Oidc
 from node.services.access.tokens import Tokens
 
 EVERY = 2.0
-"""Seconds between two looks for uses that other members should hear of."""
+"""Seconds between two checks for uses that other members should hear of."""
 
 log = get_logger(__name__)
 

@@ -38,7 +38,7 @@ class Scan:
         self._ended: dict[int, tuple[object, list[Symptom]]] = {}
         """Slot -> the state in which it was read, and the symptoms of its tasks that have ended."""
 
-    async def look(self, silences: Sequence[Silence]) -> float:
+    async def run(self, silences: Sequence[Silence]) -> float:
         """Scan once. Returns the seconds that should pass before the next scan."""
         found, spent, began = list(self._of_node()), 0.0, time.thread_time()
         for symptoms in self._of_tasks():

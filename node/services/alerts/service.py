@@ -52,7 +52,7 @@ class Alerts(Service):
     async def run(self) -> None:
         try:
             await asyncio.gather(
-                self._repeat(lambda: self._scan.look(self._store.silences_in_force())),
+                self._repeat(lambda: self._scan.run(self._store.silences_in_force())),
                 self._repeat(self._steward.round),
             )
         finally:

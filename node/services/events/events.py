@@ -22,7 +22,7 @@ OF_EVERY_NODE = ("member", "settings", "settings-conflict", "reset")
 PATIENCE = 10.0
 """Seconds for which a node holds a question about events. The asking node waits twice as long."""
 PAUSE = 1.0
-"""Seconds between two looks at who lives, and after a question without an answer."""
+"""Seconds between two checks of who lives, and after a question without an answer."""
 LINGER = 60.0
 """Seconds for which the mesh is followed after the last listener has gone."""
 MOST = 500

@@ -15,7 +15,7 @@ from node.services.settings.members import SettingMembers
 from node.services.settings.view import SettingsView
 
 EVERY = 0.25
-"""Seconds between two looks for revisions that have arrived or ended."""
+"""Seconds between two checks for revisions that have arrived or ended."""
 PLUGINS: Setting[Any] = Setting(
     "plugins.*",
     Any,

@@ -29,8 +29,8 @@ from state.snapshot import batch_of
 
 PAUSE = 1.0
 """Seconds in which changes gather."""
-LOOK_EVERY = 5.0
-"""Seconds between two looks at who is the steward of each slot."""
+CHECK_EVERY = 5.0
+"""Seconds between two checks of who is the steward of each slot."""
 PORTION = 200
 """Rows that are made in one turn of the loop, and written together."""
 PATIENCE = 30.0
@@ -78,8 +78,8 @@ class Mirror:
         try:
             while True:
                 if boottime() >= due and self._host.health.answers:
-                    self._look()
-                    due = boottime() + LOOK_EVERY
+                    self._follow_claims()
+                    due = boottime() + CHECK_EVERY
                 more = await self._step(store)
                 if not self._unswept:
                     caught_up()
@@ -100,7 +100,7 @@ class Mirror:
         """The differences in some slots after this one, and the slot after which to continue."""
         found: list[Finding] = []
         async with self._busy:
-            self._look()
+            self._follow_claims()
             end = boottime() + PIECE
             for slot in sorted(slot for slot in self._claims if slot > after):
                 found += await self._verify(store, slot, repair=repair)
@@ -146,7 +146,7 @@ class Mirror:
             count += len(places)
         return taken
 
-    def _look(self) -> None:
+    def _follow_claims(self) -> None:
         core = self._core
         ledgers = core.replicator.ledgers.items()
         claims = {slot: ledger.claim() for slot, ledger in ledgers if core.steward_of(slot) == core.me}

@@ -72,7 +72,7 @@ class Stores(Service):
     async def _keep(self, name: str) -> None:
         while True:
             try:
-                await self._serve(name, partial(self._works, name))
+                await self._serve(name, partial(self._recovered, name))
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 -- drivers also cancel calls
                 if (task := asyncio.current_task()) and task.cancelling():
                     raise asyncio.CancelledError from None
@@ -81,15 +81,15 @@ class Stores(Service):
                 self._failures[name] = _reason(error)
             await asyncio.sleep(RETRY)
 
-    async def _serve(self, name: str, works: Callable[[], None]) -> None:
+    async def _serve(self, name: str, on_success: Callable[[], None]) -> None:
         one = self._stores[name]
         if isinstance(one, Mirror):
             async with self._connected(name) as store:
-                await one.follow(store, works)
+                await one.follow(store, on_success)
         else:
-            await one.serve(works)
+            await one.serve(on_success)
 
-    def _works(self, name: str) -> None:
+    def _recovered(self, name: str) -> None:
         if self._failures.pop(name, None):
             log.info("a store can be used again", store=name)
 

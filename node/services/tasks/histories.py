@@ -58,7 +58,9 @@ class Histories:
         entry, roots = history.entry, self._host.health.roots
         if missing := sorted(entry.roots.keys() - roots.keys()):
             raise ValueError(f"this node has no root {missing[0]}; declare [roots.{missing[0]}] in node.toml")
-        named = entry.name and await self._router.homes.named(entry.name, entry.tenant, self._router.ask_slot)
+        named = entry.name and await self._router.home_regions.named(
+            entry.name, entry.tenant, self._router.ask_slot
+        )
         if named and named != history.id:
             return "differs"
         if request.check and not named:

@@ -112,7 +112,7 @@ class NearestRegions:
         return nearest(own, {region: answers[node] for region, node in asked.items()})
 
 
-Look = Callable[[int, str, dict[str, Any]], Awaitable[Any]]
+AskSlot = Callable[[int, str, dict[str, Any]], Awaitable[Any]]
 """(slot, operation, arguments): asks who keeps the slot."""
 
 
@@ -120,7 +120,7 @@ class HomeRegions:
     def __init__(self, core: Core, routes: Routes, nearest: NearestRegions) -> None:
         self.core, self.routes, self._nearest = core, routes, nearest
 
-    async def home(self, specs: Sequence[Checked], look: Look, *, tied: bool = False) -> str:
+    async def home(self, specs: Sequence[Checked], ask: AskSlot, *, tied: bool = False) -> str:
         """`tied`: the tasks need folders of this machine."""
         own = self.core.config.region
         if pin := pinned(specs):
@@ -132,9 +132,9 @@ class HomeRegions:
         if name is not None:
             with contextlib.suppress(Refused):
                 if "." in name:
-                    for region in (await self.sinks(name.partition(".")[0], tenant, look)).values():
+                    for region in (await self.sinks(name.partition(".")[0], tenant, ask)).values():
                         return region
-                elif (task := await self.named(name, tenant, look)) is not None:
+                elif (task := await self.named(name, tenant, ask)) is not None:
                     return task.region
         target = None if tied else target_of(specs)
         found = own if target is None else self._nearest.region(target)
@@ -145,7 +145,7 @@ class HomeRegions:
         pauses = any(checked.spec.on_partition == "pause" for checked in specs)
         return not pauses or self.core.voters_in(region) >= PAUSE_NEEDS
 
-    async def named(self, name: str, tenant: str, look: Look) -> TaskId | None:
+    async def named(self, name: str, tenant: str, ask: AskSlot) -> TaskId | None:
         """The task of this name. All regions are asked at once, for each is a long way off; the answer of the own one
         counts first. Raises Refused where none has it and one could not say so.
         """
@@ -154,7 +154,7 @@ class HomeRegions:
         regions = (self.core.config.region, *self.routes.elsewhere())
         tasks = [TaskId(slot_in(region, slot), batch_name(digest), 0) for region in regions]
         unsaid: Refused | None = None
-        async with at_once(*(_has(look, task) for task in tasks)) as answers:
+        async with at_once(*(_has(ask, task) for task in tasks)) as answers:
             for task, answer in zip(tasks, answers, strict=True):
                 try:
                     if await answer:
@@ -165,20 +165,20 @@ class HomeRegions:
             raise unsaid
         return None
 
-    async def sinks(self, name: str, tenant: str, look: Look) -> dict[str, str]:
+    async def sinks(self, name: str, tenant: str, ask: AskSlot) -> dict[str, str]:
         """The tasks that were made for the `sinks` of this one: name -> region. They share its slot. Raises Refused."""
         slot = slot_of(task_digest(tenant, name), self.core.config.slots)
         slots = [slot_in(region, slot) for region in (self.core.config.region, *self.routes.elsewhere())]
         wanted = {"tenant": tenant, "name": name, "limit": MOST_SINKS}
-        answers = await asyncio.gather(*(look(one, "query", {**wanted, "slots": [one]}) for one in slots))
+        answers = await asyncio.gather(*(ask(one, "query", {**wanted, "slots": [one]}) for one in slots))
         found = sorted((task["name"], task["region"]) for answer in answers for task in answer)
         return {sink: region for sink, region in found if sink.startswith(f"{name}.")}
 
 
-async def _has(look: Look, task: TaskId) -> bool:
+async def _has(ask: AskSlot, task: TaskId) -> bool:
     """Whether the task is there. Raises Refused where that is not known."""
     try:
-        await look(task.slot, "task", {"id": str(task)})
+        await ask(task.slot, "task", {"id": str(task)})
     except Refused as refused:
         if refused.problem.status != 404:
             raise

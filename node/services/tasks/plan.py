@@ -31,7 +31,7 @@ class SubmitPlans:
         """Raises Refused if a task with `sinks` has the name of a task without, or the reverse."""
         name, several, _ = (checked.name or "").partition(".")
         if name:
-            find = self._tasks.homes.named if several else self._tasks.homes.sinks
+            find = self._tasks.home_regions.named if several else self._tasks.home_regions.sinks
             if await find(name, checked.tenant, self._tasks.ask_slot):
                 raise name_taken(name, several=bool(several))
 
@@ -57,7 +57,7 @@ class SubmitPlans:
         """The task that has this name."""
         if checked.name is None:
             return None
-        task = await self._tasks.homes.named(checked.name, checked.tenant, self._tasks.ask_slot)
+        task = await self._tasks.home_regions.named(checked.name, checked.tenant, self._tasks.ask_slot)
         return None if task is None else await self._tasks.get(str(task), tenant=None)
 
     def _compare(self, found: SubmitPlan, known: Task, spec: TaskSpec, *, force: bool) -> None:

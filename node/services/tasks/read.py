@@ -197,17 +197,17 @@ class TaskReads:
         """
         if not states:
             return BitMap(entry.present)
-        works = self.core.table.tasks
+        live = self.core.table.tasks
         plain = entry.present - BitMap(entry.tasks)
         left = plain - entry.done
         found = entry.present & BitMap(entry.tasks)
         if not states.isdisjoint(("pending", "scheduled")):
             found |= left
-        elif works or "running" in states:
+        elif live or "running" in states:
             leased = BitMap().union(
                 *[BitMap(group.leased) for group in self.core.table.bulk.get((slot, batch), ())]
             )
-            found |= left & (leased | BitMap(index for index in left if (slot, batch, index) in works))
+            found |= left & (leased | BitMap(index for index in left if (slot, batch, index) in live))
         for outcome in entry.outcomes:
             if outcome.group.state in states:
                 found |= outcome.bits & plain

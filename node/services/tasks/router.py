@@ -86,7 +86,7 @@ class TaskRouter:
         self._host, self.core, self._rpc = host, host.core, host.rpc
         self.routes = Routes(host.core)
         self.nearest = NearestRegions(host.core, host.rpc)
-        self.homes = HomeRegions(host.core, self.routes, self.nearest)
+        self.home_regions = HomeRegions(host.core, self.routes, self.nearest)
         self.roots = TaskRoots(host.core, host.registry, host.health)
         self._reads = TaskReads(host.core, host.driver.compactor)
         self._writes = TaskWrites(host.driver, host.health.check_intake)
@@ -180,8 +180,10 @@ class TaskRouter:
         return task
 
     async def _by_name(self, ref: str, tenant: str | None) -> TaskId:
-        named = await self.homes.named(ref, tenant or "default", self.ask_slot)
-        if named is None and (sinks := await self.homes.sinks(ref, tenant or "default", self.ask_slot)):
+        named = await self.home_regions.named(ref, tenant or "default", self.ask_slot)
+        if named is None and (
+            sinks := await self.home_regions.sinks(ref, tenant or "default", self.ask_slot)
+        ):
             message = f"task {ref} has several sinks; name one of its tasks"
             errors = [ProblemItem(pointer="", message=message, allowed=list(sinks))]
             raise refuse(409, "several-sinks", message, errors=errors)
@@ -223,7 +225,7 @@ class TaskRouter:
         """
         tenant, datas = specs[0].tenant, await self.admit(specs)
         roots = self.roots.used_by(specs)
-        region = await self.homes.home(specs, self.ask_slot, tied=self.roots.tied(roots))
+        region = await self.home_regions.home(specs, self.ask_slot, tied=self.roots.tied(roots))
         place = partial(user_facts.group, tenant=tenant, key=key, region=region, slots=self.core.config.slots)
         if specs[0].name is None:
             groups = place(datas)

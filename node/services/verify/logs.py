@@ -65,7 +65,7 @@ class DiskCheck:
     def _read(self, entries: list[Entry]) -> tuple[int, list[list[Any]]]:
         size, damaged = 0, []
         for number, (slot, author, seq, place) in enumerate(entries, 1):
-            found, why = self._look(slot, author, seq, place)
+            found, why = self._check_envelope(slot, author, seq, place)
             size += found
             if why:
                 damaged.append([slot, author, seq, *place, why])
@@ -73,7 +73,7 @@ class DiskCheck:
                 time.sleep(BREATH)
         return size, damaged
 
-    def _look(self, slot: int, author: str, seq: int, place: Location) -> tuple[int, str]:
+    def _check_envelope(self, slot: int, author: str, seq: int, place: Location) -> tuple[int, str]:
         """How many bytes lie there, and what is wrong with them."""
         try:
             data = self._driver.storage.log.read(place)

@@ -104,7 +104,7 @@ async def test_a_renewed_certificate_is_for_new_connections(served: Served) -> N
         assert await greeted(opened)
         served.put(*served.second)
         assert await served.shows(served.first), "nobody has looked yet"
-        served.certificate.look()
+        served.certificate.check()
         assert await served.shows(served.second)
         assert not await served.shows(served.first)
         assert await greeted(opened), "what is open stays open"
@@ -114,12 +114,12 @@ async def test_a_renewed_certificate_is_for_new_connections(served: Served) -> N
 async def test_half_a_renewal_leaves_the_old_pair(served: Served, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         served.put(served.second.cert, served.first.key)
-        served.certificate.look()
-        served.certificate.look()
+        served.certificate.check()
+        served.certificate.check()
     assert [str(served.files.cert) in record.getMessage() for record in caplog.records] == [True]
     assert await served.shows(served.first)
     served.put(*served.second)
-    served.certificate.look()
+    served.certificate.check()
     assert await served.shows(served.second)
 
 
@@ -129,9 +129,9 @@ async def test_files_that_are_gone_leave_the_old_pair(
 ) -> None:
     with caplog.at_level(logging.WARNING):
         served.files.key.unlink()
-        served.certificate.look()
+        served.certificate.check()
     assert "tls_key: there is no file" in caplog.text
     assert await served.shows(served.first)
     served.put(*served.first)
-    served.certificate.look()
+    served.certificate.check()
     assert await served.shows(served.first)

@@ -124,8 +124,8 @@ class Desk:
                 self.outbox.append((to, messages.Envelopes(found)))
             case Keep(batch, _):
                 self.core.kept(batch, self.now, self.wall)
-            case Settled(ticket, level):
-                self.levels[ticket] = level
+            case Settled(write_id, level):
+                self.levels[write_id] = level
             case Notice():
                 self.notices.append(effect)
             case _:

@@ -12,7 +12,7 @@ def test_a_node_with_a_wrong_seed_warns_once() -> None:
     check = IsolationCheck(100.0, names=[], asked=["10.0.0.9:8701"])
     with capture_logs() as told:
         for second in range(30):
-            check.look(100.0 + second, others=0, why=WHY)
+            check.check(100.0 + second, others=0, why=WHY)
             assert (check.warning is not None) == (second >= ALONE_AFTER)
     assert len(told) == 1
     assert check.warning is not None
@@ -22,7 +22,7 @@ def test_a_node_with_a_wrong_seed_warns_once() -> None:
 
 def test_a_member_whose_peers_have_moved_names_them() -> None:
     check = IsolationCheck(0.0, names=["b", "c", "d", "e"], asked=[])
-    check.look(ALONE_AFTER, others=0, why={})
+    check.check(ALONE_AFTER, others=0, why={})
     assert check.warning is not None
     assert "none of the other members (b, c, d, ...) since it started." in check.warning
 
@@ -30,56 +30,56 @@ def test_a_member_whose_peers_have_moved_names_them() -> None:
 def test_a_node_is_not_isolated_when_all_members_that_it_met_die() -> None:
     check = IsolationCheck(0.0, names=["b"], asked=[])
     for second, others in ((ALONE_AFTER, 0), (ALONE_AFTER + 1, 1), (ALONE_AFTER + 2, 0)):
-        check.look(second, others=others, why={})
+        check.check(second, others=others, why={})
         assert (check.warning is not None) == (second == ALONE_AFTER)
 
 
 @pytest.mark.parametrize("second", [0.0, ALONE_AFTER, 1000.0])
 def test_the_first_node_of_a_mesh_does_not_warn(second: float) -> None:
     check = IsolationCheck(0.0, names=[], asked=[])
-    check.look(second, others=0, why={})
+    check.check(second, others=0, why={})
     assert check.warning is None
 
 
 def test_an_admitted_node_that_no_member_reaches_warns() -> None:
     """It warns ten seconds after its admission, even if it knew no other member before."""
     check = IsolationCheck(0.0, names=[], asked=[], address="10.0.0.5:8701")
-    check.look(100.0, others=0, why={})
+    check.check(100.0, others=0, why={})
     for second in (100.0, 100.0 + ALONE_AFTER - 1):
-        check.look(second, others=0, why={}, welcomed="10.0.0.1:8703")
+        check.check(second, others=0, why={}, welcomed="10.0.0.1:8703")
         assert check.warning is None
         assert not check.met
-    check.look(100.0 + ALONE_AFTER, others=0, why=WHY, welcomed="10.0.0.1:8703")
+    check.check(100.0 + ALONE_AFTER, others=0, why=WHY, welcomed="10.0.0.1:8703")
     assert check.warning is not None
     assert check.warning.startswith(
         "10.0.0.1:8703 has admitted this node, but no member can reach it at 10.0."
     )
     assert "mesh.advertise" in check.warning
-    check.look(120.0, others=1, why={}, welcomed="10.0.0.1:8703")
+    check.check(120.0, others=1, why={}, welcomed="10.0.0.1:8703")
     assert check.warning is None
 
 
 def test_a_revoked_node_warns_once_with_the_remedy() -> None:
     """It only saw them die, and a key that is wrong; it worked alone as if it were the whole mesh."""
     check = IsolationCheck(0.0, names=["b", "c"], asked=[])
-    check.look(1.0, others=2, why={}, refusing=["b"])
+    check.check(1.0, others=2, why={}, refusing=["b"])
     assert check.warning is None, "its key is still on the way to b"
     with capture_logs() as told:
         for second in range(30):
-            check.look(2.0 + second, others=0, why={}, refusing=["b", "c"])
+            check.check(2.0 + second, others=0, why={}, refusing=["b", "c"])
             assert check.warning is not None
             assert check.warning.startswith(
                 "the other members (b, c) refuse this node's key: it was probably revoked"
             )
             assert "`collect token readmit-node NAME`" in check.warning
     assert len(told) == 1
-    check.look(60.0, others=1, why={}, refusing=["c"])
+    check.check(60.0, others=1, why={}, refusing=["c"])
     assert check.warning is None
 
 
 def looked(where: AddressCheck, *addresses: str, times: int = 2) -> str | None:
     for _ in range(times):
-        where.look(addresses)
+        where.check(addresses)
     return where.warning
 
 

@@ -28,8 +28,8 @@ def mesh(*names: str) -> list[Desk]:
 
 
 def write(desk: Desk, key: str = "k") -> int:
-    """Submit one task; the ticket."""
-    before = desk.core.replicator._next_ticket
+    """Submit one task; the id of the write."""
+    before = desk.core.replicator._last_write_id
     desk.submit(spec(), key=key)
     return before + 1
 
@@ -55,43 +55,43 @@ def test_the_write_of_a_lone_node_settles_with_its_own_disk() -> None:
 def test_no_write_settles_before_it_is_on_the_disk_of_its_node() -> None:
     (desk,) = mesh("a")
     desk.durable = False
-    ticket = write(desk)
-    assert ticket not in desk.levels
+    write_id = write(desk)
+    assert write_id not in desk.levels
     desk.synced()
     desk.flush()
-    assert desk.levels[ticket] == 1
+    assert desk.levels[write_id] == 1
 
 
 def test_with_a_peer_it_takes_two_disks() -> None:
     a, b = mesh("a", "b")
     b.durable = False
-    ticket = write(a)
+    write_id = write(a)
     settle(a, b)
-    assert ticket not in a.levels
+    assert write_id not in a.levels
     assert not sent(b, messages.Stored)
     b.synced()
     b.flush()
     settle(a, b)
-    assert a.levels[ticket] == 2
+    assert a.levels[write_id] == 2
 
 
 def test_the_other_disk_alone_is_not_enough() -> None:
     a, b = mesh("a", "b")
     a.durable = False
-    ticket = write(a)
+    write_id = write(a)
     settle(a, b)
-    assert ticket not in a.levels
+    assert write_id not in a.levels
     a.synced()
     a.flush()
-    assert a.levels[ticket] == 2
+    assert a.levels[write_id] == 2
 
 
 def test_of_three_the_faster_peer_is_enough() -> None:
     a, b, c = mesh("a", "b", "c")
     c.durable = False
-    ticket = write(a)
+    write_id = write(a)
     settle(a, b, c)
-    assert a.levels[ticket] == 2
+    assert a.levels[write_id] == 2
 
 
 @pytest.mark.parametrize(("stalled", "level"), [(False, 1), (True, 0)])
@@ -99,37 +99,37 @@ def test_a_write_does_not_wait_forever_for_a_slow_peer(stalled: bool, level: int
     a, _ = mesh("a", "b")
     a.durable = not stalled
     a.core.replicator.stalled = stalled
-    ticket = write(a)
+    write_id = write(a)
     a.step(ACK_TIMEOUT - 0.1)
-    assert ticket not in a.levels
+    assert write_id not in a.levels
     a.step(0.2)
-    assert a.levels[ticket] == level
+    assert a.levels[write_id] == level
 
 
 def test_a_write_waits_longer_for_the_disk_of_its_node() -> None:
     a, _ = mesh("a", "b")
     a.durable = False
-    ticket = write(a)
+    write_id = write(a)
     a.step(ACK_TIMEOUT + DISK_TIMEOUT - 0.1)
-    assert ticket not in a.levels
+    assert write_id not in a.levels
     a.synced()
     a.step(0.1)
-    assert a.levels[ticket] == 1
+    assert a.levels[write_id] == 1
 
 
 def test_a_write_does_not_wait_forever_for_the_disk_of_its_node() -> None:
     (a,) = mesh("a")
     a.durable = False
-    ticket = write(a)
+    write_id = write(a)
     a.step(ACK_TIMEOUT + DISK_TIMEOUT + 0.1)
-    assert a.levels[ticket] == 0
+    assert a.levels[write_id] == 0
 
 
 def test_a_write_does_not_wait_for_a_peer_that_dies() -> None:
     a, _ = mesh("a", "b")
-    ticket = write(a)
+    write_id = write(a)
     a.join(member("a"), member("b", state=State.DEAD, since=a.now))
-    assert a.levels[ticket] == 1
+    assert a.levels[write_id] == 1
 
 
 @pytest.mark.parametrize(

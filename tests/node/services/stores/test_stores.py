@@ -38,7 +38,7 @@ SMALL = {"source": {"plugin": "bench", "records": 7}, "sink": {"plugin": "discar
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror, "PAUSE", 0.1)
-    monkeypatch.setattr(mirror, "LOOK_EVERY", 0.5)
+    monkeypatch.setattr(mirror, "CHECK_EVERY", 0.5)
     monkeypatch.setattr(service, "RETRY", 0.3)
     monkeypatch.setattr("plugins.mongodb.connection.PATIENCE", 6000)
 

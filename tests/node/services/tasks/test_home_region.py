@@ -92,7 +92,7 @@ class Mesh:
             self.wire.join(NodeId(name), {"nearness": self._nearness(region)})
         rpc = self.wire.join(self.desk.name, {"nearness": self._nearness("local")})
         self.nearest = NearestRegions(self.desk.core, rpc)
-        self.homes = HomeRegions(self.desk.core, Routes(self.desk.core), self.nearest)
+        self.home_regions = HomeRegions(self.desk.core, Routes(self.desk.core), self.nearest)
 
     def _nearness(self, region: str) -> Operation:
         async def nearness(arguments: dict[str, Any]) -> float | None:
@@ -113,7 +113,7 @@ class Mesh:
             raise refuse(404, "not-found", "it is not there")
 
     async def home(self, spec: Checked, *, tied: bool = False) -> str:
-        return await self.homes.home([spec], self.look, tied=tied)
+        return await self.home_regions.home([spec], self.look, tied=tied)
 
 
 async def test_a_task_goes_to_the_region_nearest_its_target() -> None:
@@ -161,8 +161,8 @@ async def test_a_new_sink_stays_in_the_region_of_the_others() -> None:
     async def look(slot: int, _operation: str, _arguments: dict[str, Any]) -> Any:
         return [{"name": "sales.lake", "region": "us"}] if region_of(slot) == "us" else []
 
-    assert await mesh.homes.home([spec(name="sales.shop")], look) == "us"
-    assert await mesh.homes.home([spec(name="other.shop")], look) == "local"
+    assert await mesh.home_regions.home([spec(name="sales.shop")], look) == "us"
+    assert await mesh.home_regions.home([spec(name="other.shop")], look) == "local"
 
 
 async def test_all_regions_are_asked_for_a_name_at_once() -> None:
@@ -174,7 +174,7 @@ async def test_all_regions_are_asked_for_a_name_at_once() -> None:
         raise refuse(404, "not-found", "it is not there")
 
     async with asyncio.timeout(5):
-        assert await mesh.homes.named("weather", "default", look) is None
+        assert await mesh.home_regions.named("weather", "default", look) is None
 
 
 async def test_a_name_in_this_region_is_found_without_the_others() -> None:
@@ -185,7 +185,7 @@ async def test_a_name_in_this_region_is_found_without_the_others() -> None:
             await asyncio.Event().wait()
 
     async with asyncio.timeout(5):
-        found = await mesh.homes.named("weather", "default", look)
+        found = await mesh.home_regions.named("weather", "default", look)
     assert found is not None
     assert found.region == "local"
 
@@ -198,7 +198,7 @@ async def test_a_name_is_found_although_another_region_does_not_answer() -> None
             raise refuse(503, "no-replica", "nobody answered")
         return await mesh.look(slot, operation, arguments)
 
-    found = await mesh.homes.named("weather", "default", look)
+    found = await mesh.home_regions.named("weather", "default", look)
     assert found is not None
     assert found.region == "us"
 
@@ -212,7 +212,7 @@ async def test_a_name_is_not_free_while_a_region_does_not_answer() -> None:
         return await mesh.look(slot, operation, arguments)
 
     with pytest.raises(Refused, match="nobody answered"):
-        await mesh.homes.named("weather", "default", look)
+        await mesh.home_regions.named("weather", "default", look)
 
 
 async def test_a_task_with_on_partition_pause_needs_a_region_with_enough_voters() -> None:
