@@ -13,6 +13,7 @@ delivery never depends on them.
     loop             shares the event loop between jobs; interrupts jobs that must stop early
     job              carries out one job; turns exceptions into error codes
     bundle           runs many small jobs of one shape, without a pipeline for each
+    bundle_queue     runs the bundles of one process; dissolves a bundle if a member waits
     pipeline         runs one shard: source -> transforms -> sinks -> commit
     transforms       sends batches through the transforms of a shard
     sinks            writes to the sinks of a shard and tracks the position of each

@@ -10,12 +10,13 @@ as a crash at this place. It costs one more reading of the source, so sources th
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
-from node.core.protocol.jobs import Bundle, BundleReport, Counts, Job, JobKey, Report
+from node.core.protocol.jobs import Bundle, Counts, JobKey, Report
 from node.execution.job import failed
 from node.execution.loop import Control, StopReason
 from node.execution.pipeline import finish
@@ -32,18 +33,37 @@ def is_simple(plugins: JobPlugins, host: PluginHost) -> bool:
     return len(plugins.spec.sink) == 1 and not plugins.spec.transform and plugins.replays and not acknowledges
 
 
+class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
+    """What has become of members of the bundle with this number.
+
+    `done`: they have succeeded, in `seconds` together. `left`: they have left the bundle, with their last report, or
+    with None if they must start by themselves. `last`: no further member will be done. `slow`: the reason is that a
+    member waited or took long.
+    """
+
+    number: int
+    done: list[tuple[Counts, list[JobKey]]] = []
+    seconds: float = 0.0
+    left: dict[JobKey, Report | None] = {}
+    last: bool = False
+    slow: bool = False
+
+    def remove_from(self, members: set[JobKey]) -> None:
+        members.difference_update(self.left, *[keys for _, keys in self.done])
+
+
 class BundleRun:
     """`waiting`: the specs of the members that have not begun. `current`: the member that runs now. `control`
     interrupts it.
     """
 
-    def __init__(self, bundle: Bundle, plugins: JobPlugins, host: PluginHost) -> None:
-        """`plugins`: those of the first member. Raises Permanent if their options are wrong."""
-        self.bundle, self._host = bundle, host
+    def __init__(self, number: int, bundle: Bundle, host: PluginHost) -> None:
+        """Raises CollectError if the first member cannot run here."""
+        self.number, self.tenant, self._host = number, bundle.first.tenant, host
         self.waiting = dict(bundle.specs)
         self.current: JobKey | None = None
         self.control = Control()
-        self.plugins = plugins
+        self.plugins = plugins = JobPlugins(bundle.first, host)
         self._collector = host.registry.collector(plugins.source)
         self._shape = Shape(bundle.first.spec, self._collector)
         self._sink, self._sink_setup = plugins.sink_setup(0)
@@ -54,15 +74,24 @@ class BundleRun:
         self._committed = _EMPTY
         self._began = host.monotonic()
         self._done: dict[tuple[int, int], list[JobKey]] = {}
+        self._left: list[JobKey] = []
 
-    def report(self, *, last: bool) -> BundleReport:
-        """The members that have succeeded since the report before."""
-        done, self._done = self._done, {}
-        counted = [(Counts(records, records, bytes=size), keys) for (records, size), keys in done.items()]
-        return BundleReport(self.bundle, counted, self._host.monotonic() - self._began, last)
+    def progress(self, *, last: bool = False, slow: bool = False) -> BundleProgress:
+        """What has happened since the call before. `last`: all members that have not begun leave."""
+        done = [(Counts(records, records, bytes=size), keys) for (records, size), keys in self._done.items()]
+        left, self._left, self._done = self._left, [], {}
+        if last:
+            left += self.waiting
+            self.waiting.clear()
+        seconds = self._host.monotonic() - self._began
+        return BundleProgress(self.number, done, seconds, dict.fromkeys(left), last, slow)
 
-    async def take_turn(self, run_alone: Callable[[Job], None]) -> Report | None:
-        """Run members until the turn is over. Members of another shape go to `run_alone`.
+    def mean_seconds(self) -> float:
+        """How long a member of this turn has taken."""
+        return (self._host.monotonic() - self._began) / max(1, sum(map(len, self._done.values())))
+
+    async def take_turn(self) -> Report | None:
+        """Run members until the turn is over. Members of another shape leave.
 
         A member that is disturbed or not ordinary ends the turn and stays `current`. The result is then its last
         report, or None if it must start again.
@@ -71,7 +100,7 @@ class BundleRun:
         for key in list(self.waiting):
             found = self._shape.source_of(self.waiting.pop(key))
             if found is None:
-                run_alone(self.bundle.job(key))
+                self._left.append(key)
                 continue
             source, options = found
             last = await self._run(key, str(source.get("stream", "")), options)
@@ -153,13 +182,14 @@ class BundleRun:
     def _last(self, key: JobKey, **fields: Any) -> Report:
         batch = self._committed
         counts = Counts(len(batch.records), len(batch.records), bytes=batch.bytes)
-        return Report(key=key, token=self.bundle.first.token, position=batch.end, counts=counts, **fields)
+        return Report(key=key, token=self.plugins.job.token, position=batch.end, counts=counts, **fields)
 
 
 async def _only(stream: AsyncIterator[Batch]) -> Batch | None:
     found = _EMPTY
     async for batch in stream:
-        if found is not _EMPTY or batch.rejected or batch.dropped or batch.end is None:
+        sound = type(batch.records) is list and type(batch.bytes) is int and batch.end is not None
+        if found is not _EMPTY or batch.rejected or batch.dropped or not sound:
             await finish(stream)
             return None
         found = batch

@@ -34,6 +34,8 @@ LONGEST_MESSAGE = 1000
 """Characters of an error text that are kept, because every replica stores it."""
 GRACE = 10.0
 """Seconds that a job past its time limit gets to commit before it is cancelled."""
+UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
+"""What the encoding of a report raises if a plugin has put something strange into it."""
 _CODES = {errno.ENOSPC: "disk-full", errno.EDQUOT: "disk-full", errno.EMFILE: "files", errno.ENFILE: "files"}
 _SHARD_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
@@ -55,7 +57,7 @@ class JobRun:
         "control",
         "job",
         "plugins",
-        "succeeded",
+        "prompt",
     )
 
     def __init__(self, plugins: JobPlugins, host: PluginHost, emit: Callable[[Report], None]) -> None:
@@ -69,11 +71,14 @@ class JobRun:
         timeout = plugins.spec.limits.timeout
         self._deadline = None if timeout is None else self._started + timeout
         self._step = ""
-        self.succeeded = False
+        self.prompt = False
+        """Set before the last report: a solo job has succeeded from its start within one turn, without waiting."""
 
     async def run(self, task: "asyncio.Task[None] | None" = None) -> None:
         """`task`: the asyncio task that this runs in, if the caller knows it."""
         self.control.begin(task)
+        waited: list[bool] = []
+        asyncio.get_running_loop().call_soon(waited.append, True)
         try:
             fields = await self._work()
         except asyncio.CancelledError:
@@ -89,9 +94,10 @@ class JobRun:
             await self._close()
         if self._pipeline is not None:
             fields = {**self._pipeline.progress.final(), **fields}
-        self.succeeded = fields["state"] == "done"
         seconds = self._host.monotonic() - self._started
         job = self.job
+        whole = job.key.kind == "solo" and job.resume is None and not job.letters
+        self.prompt = whole and fields["state"] == "done" and not waited and not self._host.turn.over()
         self._report_end(Report(key=job.key, token=job.token, attempt=job.attempt, seconds=seconds, **fields))
 
     def _report_end(self, report: Report) -> None:
@@ -100,7 +106,7 @@ class JobRun:
         """
         try:
             self._emit(report)
-        except (ValueError, TypeError, OverflowError, RecursionError) as error:
+        except UNENCODABLE as error:
             fault = Permanent(f"faulty plugin: its result cannot be reported ({_text(error)})", code="plugin")
             self._emit(refusal(self.job, fault, tuple(self.plugins.secret_values)))
 

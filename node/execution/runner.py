@@ -2,30 +2,31 @@
 
 The caller limits how many jobs run at once. The runner starts each job as soon as the event loop is free.
 
-The members of a bundle run one after the other, so none of them may wait. A bundle therefore stays together only if a
-job with the same plugins has succeeded here without waiting. If a member waits all the same, or is not ordinary
-(`bundle`), the bundle is dissolved: that member and all later ones become jobs of their own.
+A bundle stays together only if a job with the same plugins has succeeded here without waiting. It then runs in the
+`BundleQueue` of this process or of a worker. A member that leaves its bundle becomes a job of its own.
 """
 
 import asyncio
 import contextlib
+import itertools
 import os
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from node.core.protocol.jobs import Bundle, BundleReport, Job, JobKey, Report
-from node.execution.bundle import BundleRun, is_simple
+from node.execution.bundle import BundleProgress, BundleRun, is_simple
+from node.execution.bundle_queue import BundleQueue
 from node.execution.isolation import Sandboxes
 from node.execution.job import GRACE, JobRun, refusal
-from node.execution.loop import Control, JobLoop, StopReason, Turn
+from node.execution.loop import JobLoop, StopReason, Turn
 from node.execution.plugin_context import Ask, AskLock, Tally
 from node.execution.plugins import Cadence, JobPlugins, PluginHost, Registry
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
-from node.execution.worker_pool import Pool
+from node.execution.worker_pool import Pool, Worker
 from node.execution.worker_protocol import Setup
 from node.schema import TenantPolicy
 from plugins.api import Program
@@ -40,21 +41,33 @@ CLOSING = 10.0
 discarded.
 """
 
+LARGE_BUNDLE = 100
+"""Smaller bundles of inline plugins cost the event loop less than their way to a worker."""
+
+
+class _BundleEntry(NamedTuple):
+    """`members`: those that are neither done nor have left. `names`: of the plugins. `place`: where it runs."""
+
+    bundle: Bundle
+    members: set[JobKey]
+    names: tuple[str, ...]
+    place: BundleQueue | Worker
+
 
 class _Entry:
     """A job that has not sent its last report yet.
 
     `job_run`: set while the job runs on this event loop. `pooled`: the job runs in a worker process.
-    `control`: interrupts it on this event loop.
+    `bundled`: where it runs as a member of a bundle.
     `successor`: the same job under a newer token; it starts when this one has ended.
     """
 
-    __slots__ = ("control", "job", "job_run", "pooled", "stop_reason", "successor")
+    __slots__ = ("bundled", "job", "job_run", "pooled", "stop_reason", "successor")
 
     def __init__(self, job: Job) -> None:
         self.job = job
         self.job_run: JobRun | None = None
-        self.control: Control | None = None
+        self.bundled: BundleQueue | Worker | None = None
         self.pooled = False
         self.successor: Job | None = None
         self.stop_reason: StopReason | None = None
@@ -97,8 +110,8 @@ class Runner:
         self._policy_of = policy_of
         self._tally = Tally()
         self._entries: dict[JobKey, _Entry] = {}
-        self._bundles: list[BundleRun] = []
-        """Only the first one runs: bundles that took turns would all end late, in many small reports."""
+        self._bundles: dict[int, _BundleEntry] = {}
+        self._numbers = itertools.count()
         self._prompt: set[tuple[str, ...]] = set()
         """Sources and sinks that have run a job together without waiting."""
         self._ended: asyncio.Event | None = None
@@ -122,6 +135,7 @@ class Runner:
             cadence=cadence,
         )
         self._loop: JobLoop[_Entry | BundleRun] = JobLoop(self._run, self._host.turn)
+        self._queue = BundleQueue(self._host, emit=self._on_progress, schedule=self._loop.add)
         setup = Setup(
             registry=worker_registry,
             roots={name: str(folder) for name, folder in roots.folders().items()},
@@ -138,6 +152,8 @@ class Runner:
             size,
             memory=worker_memory,
             emit=self._on_job_report,
+            on_progress=self._on_progress,
+            on_prompt=self._prompt.add,
             log=log,
             tally=self._tally,
             locks=locks,
@@ -163,10 +179,9 @@ class Runner:
     def submit_many(self, jobs: Iterable[Job]) -> None:
         """Start the jobs. A bundle also gets `BundleReport`s. None of its members may run here already."""
         if isinstance(jobs, Bundle) and not self._closed:
-            if (run := self._together(jobs)) is not None:
-                self._bundles.append(run)
-                if len(self._bundles) == 1:
-                    self._loop.add(run, jobs.first.tenant)
+            if (entry := self._together(jobs)) is not None:
+                self._bundles[number := next(self._numbers)] = entry
+                entry.place.start_bundle(number, Bundle(self._with_policy(jobs.first), jobs.specs))
                 return
             self._on_report(BundleReport(jobs, [], 0.0, last=True))
         for job in jobs:
@@ -196,7 +211,8 @@ class Runner:
 
     def running(self) -> tuple[JobKey, ...]:
         """The jobs that have not sent their last report yet."""
-        return (*self._entries, *(key for run in self._bundles for key in run.waiting))
+        members = (key for entry in self._bundles.values() for key in entry.members)
+        return tuple(dict.fromkeys((*self._entries, *members)))
 
     def __len__(self) -> int:
         return len(self.running())
@@ -223,9 +239,7 @@ class Runner:
     async def close(self) -> None:
         """Drain all jobs for at most `CLOSING` seconds, then stop the workers. Later jobs are ignored."""
         self._closed = True
-        for run in list(self._bundles):
-            self._dissolve(run)
-        for key in list(self._entries):
+        for key in self.running():
             self.stop_job(key, drain=True)
         if self._entries:
             self._ended = asyncio.Event()
@@ -252,16 +266,15 @@ class Runner:
         self._loop.add(entry, job.tenant)
 
     def _entry(self, key: JobKey) -> _Entry | None:
-        """A member of a bundle becomes a job of its own now."""
-        for run in list(self._bundles):
-            if key == run.current:
-                self._dissolve(run)
-            elif run.waiting.pop(key, None) is not None:
-                self._accept(run.bundle.job(key))
+        """A member of a bundle gets an entry of its own now."""
+        for shared in self._bundles.values():
+            if key in shared.members and key not in self._entries:
+                entry = self._entries[key] = _Entry(shared.bundle.job(key))
+                entry.bundled = shared.place
         return self._entries.get(key)
 
     def _run(self, item: _Entry | BundleRun, task: "asyncio.Task[None]") -> Awaitable[None]:
-        return self._run_job(item, task) if isinstance(item, _Entry) else self._run_bundle(item, task)
+        return self._run_job(item, task) if isinstance(item, _Entry) else self._queue.run(item)
 
     async def _run_job(self, entry: _Entry, task: "asyncio.Task[None]") -> None:
         job = self._with_policy(entry.job)
@@ -283,70 +296,49 @@ class Runner:
             self._on_job_report(refusal(job, error))
             return
         if entry.job_run is not None:
-            entry.control = entry.job_run.control
-            await self._run_here(entry.job_run, task)
+            await entry.job_run.run(task)
+            if entry.job_run.prompt:
+                self._prompt.add(plugins.names)
 
-    async def _run_here(self, job_run: JobRun, task: "asyncio.Task[None]") -> None:
-        """Run the job, and find out whether its plugins wait."""
-        names = _names(job_run.plugins)
-        if names in self._prompt or job_run.job.key.kind != "solo" or job_run.job.resume is not None:
-            await job_run.run(task)
-            return
-        waited = asyncio.Event()
-        asyncio.get_running_loop().call_soon(waited.set)
-        await job_run.run(task)
-        if job_run.succeeded and not waited.is_set() and not job_run.job.letters:
-            self._prompt.add(names)
-
-    def _together(self, bundle: Bundle) -> BundleRun | None:
+    def _together(self, bundle: Bundle) -> _BundleEntry | None:
         """None if the members must run one by one."""
         with contextlib.suppress(Exception):  # each job reports the error
-            plugins = JobPlugins(self._with_policy(bundle.first), self._host)
-            if _names(plugins) in self._prompt and is_simple(plugins, self._host):
-                return BundleRun(bundle, plugins, self._host)
+            plugins = self.plugins_of(bundle.first)
+            if plugins.names in self._prompt and is_simple(plugins, self._host):
+                return _BundleEntry(
+                    bundle, set(bundle.specs), plugins.names, self._place(plugins, len(bundle.specs))
+                )
         return None
 
-    async def _run_bundle(self, run: BundleRun, task: "asyncio.Task[None]") -> None:
-        """Report after each turn: the core must know what has succeeded before it hears of a cancel."""
-        run.control.begin(task)
-        while run.waiting:
-            watch = asyncio.get_running_loop().call_soon(self._waits, run)
-            last = await run.take_turn(self._accept)
-            watch.cancel()
-            if run.current is not None:
-                self._dissolve(run)
-                self._left_bundle(self._entries[run.current], last)
-            elif run.waiting:
-                self._on_report(run.report(last=False))
-                await self._host.turn.pass_on()
-        self._dissolve(run)
+    def _place(self, plugins: JobPlugins, members: int) -> BundleQueue | Worker:
+        if not self._is_inline(plugins):
+            return self._pool.choose()
+        spare = self._pool.spare(members) if members >= LARGE_BUNDLE else None
+        return spare or self._queue
 
-    def _waits(self, run: BundleRun) -> None:
-        self._prompt.discard(_names(run.plugins))
-        self._dissolve(run)
-
-    def _dissolve(self, run: BundleRun) -> None:
-        """End the first bundle, and start the next. A member that waits for its source starts again."""
-        if run not in self._bundles:
+    def _on_progress(self, progress: BundleProgress) -> None:
+        shared = self._bundles.get(progress.number)
+        if shared is None:
             return
-        self._bundles.remove(run)
-        if self._bundles:
-            tenant = run.bundle.first.tenant
-            self._bundles.sort(key=lambda other: other.bundle.first.tenant == tenant)  # tenants take turns
-            self._loop.add(self._bundles[0], self._bundles[0].bundle.first.tenant)
-        if run.current is not None:
-            entry = self._entries[run.current] = _Entry(run.bundle.job(run.current))
-            entry.control = run.control
-            run.control.request_stop(StopReason.DRAIN)
-        for key in run.waiting:
-            self._accept(run.bundle.job(key))
-        run.waiting.clear()
-        self._on_report(run.report(last=True))
+        progress.remove_from(shared.members)
+        if not shared.members:
+            del self._bundles[progress.number]
+        if progress.slow:
+            self._prompt.discard(shared.names)
+        last = progress.last or not shared.members
+        self._on_report(BundleReport(shared.bundle, progress.done, progress.seconds, last))
+        for _, keys in progress.done:
+            for key in self._entries.keys() & keys:  # it was told to stop, but too late
+                if (successor := self._end(key)) is not None:
+                    self.submit(successor)
+        for key, report in progress.left.items():
+            self._left_bundle(shared.bundle.job(key), report)
 
-    def _left_bundle(self, entry: _Entry, last: Report | None) -> None:
-        entry.control = None
+    def _left_bundle(self, job: Job, last: Report | None) -> None:
+        entry = self._entries.setdefault(job.key, _Entry(job))
+        entry.bundled = None
         if last is None:
-            self._loop.add(entry, entry.job.tenant)
+            self._loop.add(entry, job.tenant)
         else:
             self._on_job_report(last)
 
@@ -364,19 +356,21 @@ class Runner:
 
     def _request_stop(self, entry: _Entry, reason: StopReason) -> None:
         entry.stop_reason = reason
-        if entry.control is not None:
-            entry.control.request_stop(reason)
+        if entry.job_run is not None:
+            entry.job_run.control.request_stop(reason)
+        elif entry.bundled is not None:
+            entry.bundled.stop_member(entry.job.key, reason)
         elif entry.pooled:
             self._pool.stop(entry.job.key, drain=reason is StopReason.DRAIN)
 
     def _on_job_report(self, report: Report) -> None:
-        successor = self._end(report) if report.state != "progress" else None
+        successor = self._end(report.key) if report.state != "progress" else None
         self._on_report(report)
         if successor is not None:
             self.submit(successor)
 
-    def _end(self, report: Report) -> Job | None:
-        entry = self._entries.pop(report.key, None)
+    def _end(self, key: JobKey) -> Job | None:
+        entry = self._entries.pop(key, None)
         if self._ended is not None and not self._entries:
             self._ended.set()
         return None if entry is None else entry.successor
@@ -389,10 +383,6 @@ class Runner:
                 entry.job_run.tick(now)
         self._pool.tick(loop.time())
         self._timer = loop.call_later(TICK, self._tick)
-
-
-def _names(plugins: JobPlugins) -> tuple[str, ...]:
-    return (plugins.source, *[str(sink["plugin"]) for sink in plugins.spec.sink])
 
 
 def _inline(plugin: type[Any]) -> bool:

@@ -14,14 +14,18 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any, cast
 
+import msgspec
 import uvloop
 
 from node.core.protocol.jobs import Job, JobKey, Report
+from node.execution.bundle import BundleProgress, BundleRun
+from node.execution.bundle_queue import BundleQueue
 from node.execution.isolation import Sandboxes
-from node.execution.job import JobRun, refusal
+from node.execution.job import UNENCODABLE, JobRun, refusal
 from node.execution.loop import StopReason, Turn
 from node.execution.plugin_context import Tally
 from node.execution.plugins import JobPlugins, PluginHost
@@ -34,9 +38,11 @@ from node.execution.worker_protocol import (
     PluginCounted,
     PluginLogged,
     Questions,
+    Ready,
     Reply,
     SetRate,
     Setup,
+    StartBundle,
     StartJob,
     StopJob,
     frame,
@@ -58,7 +64,8 @@ class Link(asyncio.Protocol):
     def __init__(self) -> None:
         self._frames = Frames()
         self._transport: asyncio.Transport | None = None
-        self._host: PluginHost | None = None
+        self._host: PluginHost
+        self._bundles: BundleQueue
         self._tally = Tally()
         self._job_runs: dict[JobKey, JobRun] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -72,14 +79,13 @@ class Link(asyncio.Protocol):
         for message in self._frames.feed(data):
             match message:
                 case Setup():
-                    self._host = self._make_host(message)
+                    self._set_up(message)
+                case StartBundle(number, bundle):
+                    self._bundles.start_bundle(number, bundle)
                 case StartJob(job):
                     self._start(job)
                 case StopJob(key, drain):
-                    if key in self._job_runs:
-                        self._job_runs[key].control.request_stop(
-                            StopReason.DRAIN if drain else StopReason.STOP
-                        )
+                    self._stop(key, StopReason.DRAIN if drain else StopReason.STOP)
                 case SetRate(key, rate):
                     if key in self._job_runs:
                         self._job_runs[key].plugins.pace(rate)
@@ -91,24 +97,55 @@ class Link(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- nothing can be reported any more
         os._exit(0)
 
+    def _set_up(self, setup: Setup) -> None:
+        self._host = host = self._make_host(setup)
+        self._bundles = BundleQueue(
+            host,
+            emit=self._report_bundle,
+            schedule=lambda run, _: self._spawn(self._run_bundle(run)),
+            slow=setup.cadence.member_seconds,
+        )
+        self._send(Ready())
+
     def _start(self, job: Job) -> None:
         host = self._host
-        if host is None:
-            raise RuntimeError("a job came before the setup")
         try:
             job_run = JobRun(JobPlugins(job, host), host, self._report)
         except Exception as error:  # noqa: BLE001 -- the job fails, the worker continues
             self._report(refusal(job, error))
             return
         self._job_runs[job.key] = job_run
-        task = asyncio.get_running_loop().create_task(job_run.run())
+        self._spawn(self._run(job_run))
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
+    async def _run(self, job_run: JobRun) -> None:
+        if job_run.job.key.kind == "solo" and self._host.turn.over():
+            await self._host.turn.pass_on()  # it can only be prompt in a turn of its own
+        await job_run.run()
+
+    async def _run_bundle(self, run: BundleRun) -> None:
+        await self._host.turn.pass_on()
+        await self._bundles.run(run)
+
+    def _stop(self, key: JobKey, reason: StopReason) -> None:
+        if key in self._job_runs:
+            self._job_runs[key].control.request_stop(reason)
+        else:
+            self._bundles.stop_member(key, reason)
+
     def _report(self, report: Report) -> None:
-        if report.state != "progress":
-            self._job_runs.pop(report.key, None)
-        self._send(JobReported(report))
+        ended = None if report.state == "progress" else self._job_runs.pop(report.key, None)
+        self._send(JobReported(report, ended.plugins.names if ended and ended.prompt else ()))
+
+    def _report_bundle(self, progress: BundleProgress) -> None:
+        try:
+            self._send(progress)
+        except UNENCODABLE:  # the member starts again by itself, and then fails with an explanation
+            self._send(msgspec.structs.replace(progress, left=dict.fromkeys(progress.left)))
 
     def _log(self, event: str, **fields: Any) -> None:
         self._send(PluginLogged(event, {key: _loggable(value) for key, value in fields.items()}))

@@ -3,9 +3,11 @@
 A worker is a fresh interpreter at the other end of a socket pair. It is spawned, not forked, because the node
 has threads. It exits when the socket closes, and the kernel kills it when its node dies. Each job goes to the
 worker with the fewest jobs. A new worker starts while all are busy and there are fewer than `size`.
+A bundle counts as one job.
 """
 
 import asyncio
+import contextlib
 import os
 import signal
 import socket
@@ -17,7 +19,9 @@ from typing import cast
 import msgspec
 import psutil
 
-from node.core.protocol.jobs import Job, JobKey, Report
+from node.core.protocol.jobs import Bundle, Job, JobKey, Report
+from node.execution.bundle import BundleProgress
+from node.execution.loop import StopReason
 from node.execution.plugin_context import Ask, AskLock, Tally
 from node.execution.worker_protocol import (
     Frames,
@@ -26,9 +30,11 @@ from node.execution.worker_protocol import (
     PluginCounted,
     PluginLogged,
     Question,
+    Ready,
     Reply,
     SetRate,
     Setup,
+    StartBundle,
     StartJob,
     StopJob,
     answer,
@@ -43,6 +49,9 @@ IDLE = 60.0
 WARM = 3900.0
 """Seconds for which one worker stays after a job of a scheduled task. An hourly run then finds its plugins loaded."""
 
+WORTH_A_WORKER = 20_000
+"""So many members of bundles cost about as much as the start of a worker."""
+
 EXIT_TIMEOUT = 5.0
 """Seconds that a worker gets to exit by itself after its socket was closed."""
 
@@ -51,7 +60,8 @@ class Pool:
     """The workers of one node.
 
     `emit` receives the reports of all workers. If a worker dies, its jobs fail with code "worker-died" and
-    are retried. `memory`: the most bytes that a worker may use.
+    are retried, and the members of its bundles leave them. `on_prompt` receives `JobReported.prompt`.
+    `memory`: the most bytes that a worker may use.
     """
 
     def __init__(
@@ -61,6 +71,8 @@ class Pool:
         *,
         memory: int | None = None,
         emit: Callable[[Report], None],
+        on_progress: Callable[[BundleProgress], None],
+        on_prompt: Callable[[tuple[str, ...]], None],
         log: Callable[..., None],
         tally: Tally,
         locks: AskLock | None = None,
@@ -70,7 +82,9 @@ class Pool:
         self._size = size
         self._warm_until = 0.0
         self.memory = memory
-        self.emit = emit
+        self.emit, self.on_progress, self.on_prompt = emit, on_progress, on_prompt
+        self._unserved = 0
+        """Members of bundles for which `spare` has found no idle worker."""
         self.log = log
         self.tally = tally
         self.parts = {"locks": locks, "services": ask}
@@ -84,7 +98,22 @@ class Pool:
         `timeout`: seconds after which the job should have ended by itself. If it has not, its worker is
         killed: a plugin may be stuck without ever awaiting.
         """
-        self._choose().start(job, timeout)
+        self.choose().start(job, timeout)
+
+    def spare(self, members: int) -> "Worker | None":
+        """A worker for a bundle that may as well run on the event loop. It is ready, and runs nothing but bundles.
+
+        If many members find no idle worker, another one starts. One core is left to the node itself.
+        """
+        free = [worker for worker in self._workers if worker.ready and not worker.jobs]
+        best = min(free, key=lambda worker: worker.load, default=None)
+        if (best is None or best.load) and len(self._workers) < min(self._size, (os.cpu_count() or 1) - 1):
+            self._unserved += members
+            if self._unserved >= WORTH_A_WORKER:
+                self._unserved = 0
+                with contextlib.suppress(OSError):  # the event loop goes on with the work
+                    self._workers.append(Worker(self, self._setup))
+        return best
 
     def keep_warm(self) -> None:
         """More jobs will come, so keep one idle worker."""
@@ -109,7 +138,7 @@ class Pool:
             if self.memory is not None:
                 worker.kill_if_above(self.memory)
         spare = self._workers[1:] if now < self._warm_until else self._workers
-        for worker in [w for w in spare if not w.jobs and now - w.idle_since > IDLE]:
+        for worker in [w for w in spare if not w.load and now - w.idle_since > IDLE]:
             self.dismiss(worker)
             worker.hang_up()
 
@@ -121,6 +150,7 @@ class Pool:
         """Stop all workers at once. Uncommitted rows are discarded, and their jobs send no more reports."""
         for worker in list(self._workers):
             worker.jobs.clear()
+            worker.bundles.clear()
             self.dismiss(worker)
             worker.hang_up()
         await asyncio.gather(*(worker.gone for worker in self._leaving))
@@ -134,9 +164,10 @@ class Pool:
     def reaped(self, worker: "Worker") -> None:
         self._leaving.remove(worker)
 
-    def _choose(self) -> "Worker":
-        best = min(self._workers, key=lambda worker: len(worker.jobs), default=None)
-        if best is None or (best.jobs and len(self._workers) < self._size):
+    def choose(self) -> "Worker":
+        """The worker for the next job. Raises OSError if it cannot be started."""
+        best = min(self._workers, key=lambda worker: worker.load, default=None)
+        if best is None or (best.load and len(self._workers) < self._size):
             best = Worker(self, self._setup)
             self._workers.append(best)
         return best
@@ -155,6 +186,9 @@ class Worker(asyncio.Protocol):
         self._cause = ""
         """Why the node has killed it."""
         self.jobs: dict[JobKey, Report] = {}
+        self.bundles: dict[int, set[JobKey]] = {}
+        """By number: the members that are neither done nor have left."""
+        self.ready = False
         self._questions: set[asyncio.Task[Reply]] = set()
         self._deadlines: dict[JobKey, float] = {}
         self.idle_since = loop.time()
@@ -174,6 +208,17 @@ class Worker(asyncio.Protocol):
     def pid(self) -> int:
         return self._process.pid
 
+    @property
+    def load(self) -> int:
+        return len(self.jobs) + len(self.bundles)
+
+    def start_bundle(self, number: int, bundle: Bundle) -> None:
+        self.bundles[number] = set(bundle.specs)
+        self.send(StartBundle(number, bundle))
+
+    def stop_member(self, key: JobKey, reason: StopReason) -> None:
+        self.send(StopJob(key, reason is StopReason.DRAIN))
+
     def start(self, job: Job, timeout: float | None) -> None:
         if timeout is not None:
             self._deadlines[job.key] = asyncio.get_running_loop().time() + timeout
@@ -186,7 +231,7 @@ class Worker(asyncio.Protocol):
         data = frame(message)
         if self._transport is None:
             self._unsent.append(data)
-        else:
+        elif not self._transport.is_closing():
             self._transport.write(data)
 
     def kill_if_stuck(self, now: float) -> None:
@@ -226,8 +271,14 @@ class Worker(asyncio.Protocol):
             return
         for message in self._frames.feed(data):
             match message:
-                case JobReported(report):
+                case JobReported(report, prompt):
+                    if prompt:
+                        self._pool.on_prompt(prompt)
                     self._on_report(report)
+                case BundleProgress():
+                    self._on_progress(message)
+                case Ready():
+                    self.ready = True
                 case PluginLogged(event, fields):
                     self._pool.log(event, **fields)
                 case Question():
@@ -262,6 +313,16 @@ class Worker(asyncio.Protocol):
             self.idle_since = asyncio.get_running_loop().time()
         self._pool.emit(report)
 
+    def _on_progress(self, progress: BundleProgress) -> None:
+        members = self.bundles.get(progress.number)
+        if members is None:
+            return
+        progress.remove_from(members)
+        if not members:
+            del self.bundles[progress.number]
+            self.idle_since = asyncio.get_running_loop().time()
+        self._pool.on_progress(progress)
+
     async def _end(self) -> None:
         self._pool.dismiss(self)
         status = await asyncio.to_thread(_reap, self._process, kill_at_once=not self._hung_up)
@@ -269,6 +330,12 @@ class Worker(asyncio.Protocol):
         jobs, self.jobs = self.jobs, {}
         for last in jobs.values():
             self._pool.emit(_died(last, self._cause or _how(status)))
+        for number, members in list(self.bundles.items()):
+            cause = self._cause or _how(status)
+            self._pool.log(
+                "a worker died with a bundle; its tasks start again", tasks=len(members), cause=cause
+            )
+            self._on_progress(BundleProgress(number, left=dict.fromkeys(sorted(members)), last=True))
         if not self.gone.done():
             self.gone.set_result(None)
 

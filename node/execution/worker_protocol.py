@@ -1,7 +1,7 @@
 """The messages between a node and its worker processes: MessagePack frames over a socket pair.
 
-    node -> worker    Setup (first, once), StartJob, StopJob, SetRate, Reply
-    worker -> node    JobReported, PluginLogged, PluginCounted, Question
+    node -> worker    Setup (first, once), StartJob, StartBundle, StopJob, SetRate, Reply
+    worker -> node    Ready, JobReported, BundleProgress, PluginLogged, PluginCounted, Question
 
 A frame is its length (4 bytes, big-endian) followed by one message. Both ends run the same program and the
 socket is private. So a frame that does not decode is a bug, and the error is raised.
@@ -14,7 +14,8 @@ from typing import Any
 
 import msgspec
 
-from node.core.protocol.jobs import Job, JobKey, Report
+from node.core.protocol.jobs import Bundle, Job, JobKey, Report
+from node.execution.bundle import BundleProgress
 from node.execution.plugin_context import Ask
 from node.execution.plugins import Cadence
 from node.problems import Refused, refuse
@@ -40,6 +41,17 @@ class Setup(msgspec.Struct, frozen=True, array_like=True, tag=0):
     programs: dict[str, Program] = {}
 
 
+class Ready(msgspec.Struct, frozen=True, array_like=True, tag=21):
+    """The answer to Setup."""
+
+
+class StartBundle(msgspec.Struct, frozen=True, array_like=True, tag=22):
+    """Run a bundle. Answered by BundleProgress, until each member was named."""
+
+    number: int
+    bundle: Bundle
+
+
 class StartJob(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Run a job. Answered by its reports."""
 
@@ -61,9 +73,10 @@ class SetRate(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class JobReported(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A report of a job: progress or its end."""
+    """A report of a job: progress or its end. `prompt`: the names of its plugins, if `JobRun.prompt` is set."""
 
     report: Report
+    prompt: tuple[str, ...] = ()
 
 
 class PluginLogged(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -96,7 +109,20 @@ class Reply(msgspec.Struct, frozen=True, array_like=True, tag=7):
     value: Any
 
 
-Message = Setup | StartJob | StopJob | SetRate | JobReported | PluginLogged | PluginCounted | Question | Reply
+Message = (
+    Setup
+    | Ready
+    | StartBundle
+    | BundleProgress
+    | StartJob
+    | StopJob
+    | SetRate
+    | JobReported
+    | PluginLogged
+    | PluginCounted
+    | Question
+    | Reply
+)
 
 _encoder = msgspec.msgpack.Encoder(enc_hook=repr)
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)

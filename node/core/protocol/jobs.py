@@ -14,7 +14,7 @@ from plugins.api import Range, ShardPlan, Since, Token
 from state.facts import Drops, Fields, Spent, StreamProfile
 
 
-class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True):
+class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False, cache_hash=True):
     """`kind`: "plan", "shard", "publish", or "solo" (runs the only shard of an unsharded source, then publishes).
 
     `shard`: the shard's key; "" for plan and publish, "0" for solo.
@@ -91,7 +91,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return self.origin or self.key.run
 
 
-class Bundle(msgspec.Struct, frozen=True, eq=False):
+class Bundle(msgspec.Struct, frozen=True, array_like=True, eq=False):
     """Solo jobs of one batch that differ only in key and spec. None has limits or secrets.
 
     A bundle means the same as the list of its jobs, but a `Job` is made only for a member that needs one. A steward
