@@ -16,8 +16,8 @@ also reads the class attributes below. Only `Options` is required.
     replays   bool, default True. False: the source gives each record once, as a queue does. Needs `acknowledge`, and a
               position that never comes again, so that no sink takes new records for records that it has
     steady    bool, default True. False: a second reading may cut the source into other batches, for example by time.
-              After a crash the shard then continues at the position of its sinks, without looking for the dead
-              letters of the last commit
+              After a crash the shard then continues at the position of its sinks, without reading the last
+              commit again
     inline    bool, default False. True: shards run on the node's event loop, so the plugin must be cheap or
               purely asynchronous. False: shards run in worker processes
     budgeted  bool, default False. True: the collector itself awaits `context.budget` before each request.

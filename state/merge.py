@@ -222,11 +222,14 @@ def letters_of(task: TaskFacts, replay: str = "") -> list[tuple[str, Letter]]:
     """
     runs = [run for name, run in task.runs.items() if run.cleared and (name == replay or _published(run))]
     cleared = {i for run in runs for i in run.cleared} | task.erased
+    latest = {
+        i: name for name, run in sorted(task.runs.items()) for i in run.letters
+    }  # a retry meets them again
     return [
         (name, run.letters[i])
         for name, run in sorted(task.runs.items())
         for i in sorted(run.letters)
-        if i not in cleared
+        if i not in cleared and latest[i] == name
     ]
 
 

@@ -3,8 +3,13 @@
 The position of a dead letter is `[end of its batch, step, index]`. Step 0 is the source, then come the
 transforms, then the sinks. The index counts within the records that the step received. A retry that cuts the
 source the same way gives each letter the same position.
+
+Queues, crawls and programs are cut differently each time. Their letters are identified by a digest: of the position of
+the commit before, the step, the record, and how often this record has come since that commit.
 """
 
+import hashlib
+from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Any
@@ -19,6 +24,7 @@ from plugins.api import (
     CollectRequest,
     Permanent,
     PluginContext,
+    Position,
     Record,
     RecordError,
     Rejected,
@@ -94,6 +100,18 @@ class DeadLetters:
                 f"fix the source or raise errors.max",
                 code="dead-letters",
             )
+
+
+def with_digests(letters: Sequence[DeadLetter], start: Position) -> list[DeadLetter]:
+    """`start`: the position of the commit before them."""
+    seen: Counter[str] = Counter()
+    found = []
+    for letter in letters:
+        data = msgspec.json.encode([start, letter.stream, letter.position[1], letter.record], order="sorted")
+        digest = hashlib.blake2b(data, digest_size=12).hexdigest()
+        seen[digest] += 1
+        found.append(msgspec.structs.replace(letter, digest=f"{digest}.{seen[digest]}"))
+    return found
 
 
 class RejectStep:

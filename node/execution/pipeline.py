@@ -4,6 +4,8 @@ Invariants:
 
 - The checkpoint is never ahead of a sink: it is the position that the last sink committed. The source is
   acknowledged after all sinks.
+- Dead letters are in the ledger before a sink commits their batch. A report may be lost, and not every source gives
+  the same records again.
 - A commit that has begun is never interrupted. The sink may be working in a thread, and closing it would pull
   the files from under that thread.
 - If a commit finds another position (PositionMoved), another executor has worked on the shard. The attempt
@@ -146,7 +148,7 @@ class Pipeline:
         """The position to read from.
 
         The first reading starts at the checkpoint that the steward knows, even if the sinks have committed
-        more. A node that died between a commit and its report took the dead letters of that commit with it;
+        more. A node that died between a commit and its report took the counts of that commit with it;
         reading again finds them. The highest value of the incremental field then comes from the last sink, if
         that sink stored it. The source may have changed since, and a cursor above the rows in the sink would
         skip rows.
@@ -158,6 +160,7 @@ class Pipeline:
     async def _reading(self, resume: Position) -> None:
         """Read the source from `resume` until it ends or the job must stop, and commit what was written."""
         self._read_to, self._fresh, self._exhausted = resume, True, False
+        self.progress.start = resume
         self._sinks.join(resume, self.progress.letters)
         if self._first:
             self.progress.position = resume
@@ -284,15 +287,23 @@ class Pipeline:
         """Commit everything written so far. `last`: the job's last report follows, so send no progress report."""
         to = self._read_to
         self._dirty, self._bytes = False, 0
+        stored = not self.progress.letters.open or await self._store_letters()
         self._step = ""
         await self._sinks.commit(to, self.progress.open_high)
         acknowledge = getattr(self._collector, "acknowledge", None)
         if acknowledge is not None:
             await acknowledge(to)
         self._committed_at = now = self._now()
-        self.progress.committed(to, moved=self._sinks.complete)
+        self.progress.committed(to, moved=self._sinks.complete, stored=stored)
         if not last:
             self.progress.report(now)
+
+    async def _store_letters(self) -> bool:
+        self._step = "dead letters"
+        stored = await self._plugins.store_letters(self.progress.open_letters())
+        if self._control.stop_reason is StopReason.STOP:  # the lease may have ended during the wait
+            raise asyncio.CancelledError
+        return stored
 
     async def _drop_collector(self) -> None:
         collector, self._collector = self._collector, None

@@ -7,7 +7,7 @@ from typing import Any, Protocol, cast
 
 import msgspec
 
-from node.core.protocol.jobs import Job
+from node.core.protocol.jobs import DeadLetter, Job
 from node.execution.cache import TenantCache
 from node.execution.dead_letters import ReplaySource
 from node.execution.isolation import Sandboxes
@@ -17,6 +17,7 @@ from node.execution.plugin_settings import PluginSettings
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets, scrub_record
 from node.execution.shared_rate import SharedRate, rate_name
+from node.problems import Refused
 from node.schema import TaskSpec
 from node.spec.effective import all_keyed
 from node.spec.isolation import grant_remedy, may_use_secret
@@ -49,6 +50,8 @@ _SINK_WORDS = frozenset({"plugin", "key", "mode"})
 _WORDS = frozenset({"plugin"})
 _SLICE = 0.5
 """Seconds of the rate limit that one batch may use. Small batches keep progress and pauses smooth."""
+_LEDGER_PATIENCE = 600.0
+"""Seconds for which a shard tries again if no replica stores its dead letters."""
 
 
 def decode(spec: bytes) -> TaskSpec:
@@ -195,6 +198,21 @@ class JobPlugins:
     def steady(self) -> bool:
         """Whether the source is cut into the same batches when it is read again."""
         return getattr(self._host.registry.collector(self.source), "steady", True)
+
+    async def store_letters(self, letters: Sequence[DeadLetter]) -> bool:
+        """Write them into the ledger of the task. False: the reports must carry them. Raises Retryable."""
+        job, ask = self.job, self._host.ask
+        if ask is None or job.letters:
+            return False
+        names = {"id": job.key.task, "run": job.key.run, "origin": job.sink_run, "attempt": job.attempt}
+        try:
+            return bool(await ask("letters.store", {**names, "letters": letters}))
+        except Refused as refused:
+            if refused.problem.status == 501:
+                return False
+            raise Retryable(
+                f"cannot be stored: {refused}", patience=_LEDGER_PATIENCE, code="ledger"
+            ) from None
 
     def request(self) -> CollectRequest:
         job = self.job

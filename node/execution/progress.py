@@ -11,7 +11,7 @@ import msgspec
 
 from node.core.forecast.streams import MOST_STREAMS, counted, is_name
 from node.core.protocol.jobs import Counts, DeadLetter, Report
-from node.execution.dead_letters import DeadLetters
+from node.execution.dead_letters import DeadLetters, with_digests
 from node.execution.plugins import Cadence, JobPlugins
 from plugins.api import Batch, Dropped, Position
 from plugins.ordering import begun, of_texts, value_of
@@ -50,6 +50,9 @@ class Progress:
         self.counts = Counts()
         self.position: Position = job.resume
         self._reached: Position = None
+        self._plugins = plugins
+        self.start: Position = None
+        """Where the batches begin that are not committed."""
 
     @property
     def high(self) -> Any:
@@ -115,12 +118,22 @@ class Progress:
         self._live.skipped += skipped
         self._live.dead = self.letters.made
 
-    def committed(self, to: Position | None, *, moved: bool) -> None:
-        """Everything read so far is committed. `moved`: `to` is now the lowest position of all sinks."""
+    def open_letters(self) -> list[DeadLetter]:
+        """Those of uncommitted batches."""
+        steady = self._job.letters or (self._plugins.steady and self._plugins.replays)
+        return self.letters.open if steady else with_digests(self.letters.open, self.start)
+
+    def committed(self, to: Position | None, *, moved: bool, stored: bool) -> None:
+        """Everything read so far is committed.
+
+        `moved`: `to` is now the lowest position of all sinks. `stored`: the ledger has the dead letters already.
+        """
         self._live.dead = self.letters.made
         self.counts = msgspec.structs.replace(self._live)
         self._high = self._open_high
-        self._ready += self.letters.take()
+        if not stored:
+            self._ready += self.open_letters()
+        self.letters.open, self.start = [], to
         if moved:
             self.position = to
 
@@ -161,7 +174,7 @@ class Progress:
     def keep_open_letters(self) -> None:
         """Put the dead letters of uncommitted batches into the last report as well: they are why the shard fails."""
         self.counts.dead = self.letters.made
-        self._ready += self.letters.take()
+        self._ready += self.open_letters()
 
     def _last_portion(self) -> tuple[DeadLetter, ...]:
         """Send the dead letters in portions, so that no report grows too large. Returns the last portion."""

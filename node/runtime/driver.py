@@ -186,8 +186,11 @@ class CoreDriver:
 
     def write(self, slot: int, facts: Iterable[Any]) -> "asyncio.Future[int]":
         """Write a user's facts. The future's result is the number of disks that hold them; 0: none in time."""
-        write_id = self.core.write(slot, list(facts), boottime(), wall_ms())
         future: asyncio.Future[int] = self._loop.create_future()
+        if self._closed:  # a shard that drains late still brings dead letters
+            future.set_result(0)
+            return future
+        write_id = self.core.write(slot, list(facts), boottime(), wall_ms())
         self._waiters[write_id] = future
         self.flush()  # at once, for the same reason as in `_appended`
         return future

@@ -159,6 +159,8 @@ class Counts(msgspec.Struct, array_like=True):
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     """A record that was set aside. `position`: `[end of its batch, step, index]`, so that a retry gives the same
     record the same position. In a replay the end of a batch is the number of the letter, from 1.
+
+    `digest`: identifies the letter in place of its position, if a retry would cut the source into other batches.
     """
 
     shard: str
@@ -168,12 +170,13 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     code: str
     reason: str
     record: Any
+    digest: str = ""
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """What an executor tells of a job. `state`:
 
-    "progress"  after a commit, or after a second: position, counts, new dead letters
+    "progress"  after a commit, or after a second: position, counts, dead letters that are not stored yet
     "done"      a shard, solo or publish job has finished: position, counts, high, letters
     "planned"   `plans` holds the shards, `since` the cursor from which they start, `notes` what later runs are told
     "failed"    error, code, retryable, after; position, counts

@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 import msgspec
 
@@ -27,7 +27,7 @@ def letters_from(run: str, reported: Iterable[DeadLetter], attempt: int, at_ms: 
     """The dead letters that a run over a source reported."""
     return [
         Letter(
-            id=letter_id(run, letter.shard, letter.position),
+            id=letter_id(run, letter.shard, letter.digest or letter.position),
             shard=letter.shard,
             stream=letter.stream,
             position=letter.position,
@@ -57,6 +57,11 @@ def _shortened(letter: Letter) -> Letter:
         return letter
     head = record[: PORTION // 4].decode(errors="replace")
     return msgspec.structs.replace(letter, record={"truncated": head, "bytes": len(record)})
+
+
+def stored(facts: TaskFacts, run: str) -> Collection[Letter]:
+    """The letters of a run that the ledger has."""
+    return facts.runs[run].letters.values() if run in facts.runs else ()
 
 
 def superseded(facts: TaskFacts, run: str, root: str) -> list[str]:

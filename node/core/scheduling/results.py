@@ -1,12 +1,13 @@
 """Turns the reports of executors into facts: progress, retries, the end of a run and its cursor."""
 
 import math
+from collections import Counter
 
 from gossip.identity import NodeId
 from node.core.forecast import streams
 from node.core.protocol import messages
 from node.core.protocol.jobs import Counts, JobKey, Report
-from node.core.scheduling.dead_letters import in_facts, left, letters_from, replayed, superseded
+from node.core.scheduling.dead_letters import in_facts, left, letters_from, replayed, stored, superseded
 from node.core.scheduling.executor import FINAL
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.retry_delay import retry_delay
@@ -158,6 +159,8 @@ class Results:
             for some in in_facts(found):
                 self.table.write_for(work, "l", run.name, Letters(some), numbered=True)
             run.with_letters += len(found)
+        if report.state == "done":  # its letters may still be on their way from another replica
+            run.with_letters = max(run.with_letters, report.counts.dead)
 
     def _replayed(self, work: LiveTask, run: LiveRun, report: Report) -> None:
         """Clear the letters that were replayed with success. They leave the list when the run is published."""
@@ -294,6 +297,8 @@ class Results:
         elif good and run.continues:
             cursor = next((shard.position for shard in run.shards.values()), None)
         self._record_ends(work, run)
+        if state == "partial":
+            _count_unreported(work, run)
         if good and run.replaces:
             old = superseded(work.facts, run.name, run.origin or run.name)
             for start in range(0, len(old), CLEARED_AT_ONCE):
@@ -387,6 +392,13 @@ def _good_end(work: LiveTask, run: LiveRun) -> str:
     replay = run.request.kind == "letters"
     left = run.totals().dead or merge.letters_of(work.facts, run.name) if replay else run.with_letters
     return "partial" if left else "succeeded"
+
+
+def _count_unreported(work: LiveTask, run: LiveRun) -> None:
+    """Count the dead letters of attempts that ended between a commit and its report."""
+    for key, count in Counter(letter.shard for letter in stored(work.facts, run.name)).items():
+        if (shard := run.shards.get(key)) and (missing := count - shard.totals.dead) > 0:
+            shard.totals = shard.totals.plus(Totals(read=missing, dead=missing))
 
 
 def _failure(run: LiveRun) -> str:

@@ -7,6 +7,7 @@ from node.core.protocol import messages
 from node.core.protocol.effects import Effect
 from node.core.protocol.jobs import Report
 from node.core.quorum.holder import SlotLeases
+from node.core.scheduling.dead_letters import stored
 from node.core.scheduling.executor import Executor
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.queue import BulkGroup
@@ -85,7 +86,9 @@ class Steward:
                     self._dirty_slots.add(slot)
             elif isinstance(fact, Wish):
                 self._touched.update((slot, batch, index) for index in fact.indices)
-            elif author != self.table.writer:
+            elif (
+                author != self.table.writer or kind == "l"
+            ):  # shards have their dead letters written for them
                 if kind == "e":
                     self._dirty_slots.add(slot)
                 elif kind == "o":
@@ -352,6 +355,8 @@ class Steward:
             work.needs = needs_of(work.effective.spec, entry)
             if work.priority != before:
                 self.table.backlog.remove(work)
+        if work.run is not None:
+            work.run.with_letters = max(work.run.with_letters, len(stored(work.facts, work.run.name)))
         self._go_on(work)
 
     def _open(self, key: WorkKey, entry: Batch, wanted: merge.Desired) -> LiveTask:

@@ -8,6 +8,7 @@ from node.problems import Refused, problem
 from node.schema import Retry
 from node.service import Host, Metric, Service
 from node.services.tasks import bulk_routes, histories, routes
+from node.services.tasks.dead_letters import LetterWrites
 from node.services.tasks.failures import FailureReport
 from node.services.tasks.metrics import metrics_of
 from node.services.tasks.plan import SubmitPlans
@@ -30,7 +31,12 @@ class Tasks(Service):
         self._router = TaskRouter(host)
         history = histories.Histories(host, self._router)
         self.parts = (self._router, history, SubmitPlans(host, self._router), FailureReport(self._router))
-        self.calls = {**self._router.operations(), **history.operations, "create": self._create}
+        self.calls = {
+            **self._router.operations(),
+            **history.operations,
+            **LetterWrites(host).operations,
+            "create": self._create,
+        }
         self.checks = (self._check_open,)
         host.settings.listen(RETRY.key, self._apply_retry)
 

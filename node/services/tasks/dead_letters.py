@@ -1,0 +1,65 @@
+"""Writes the dead letters of a shard into the ledger of its task, before the shard commits."""
+
+import uuid
+from typing import Any
+
+import msgspec
+
+from node.clock import wall_ms
+from node.core.protocol.jobs import DeadLetter
+from node.core.scheduling.dead_letters import in_facts, letters_from
+from node.core.task_view import TaskReader
+from node.problems import Refused, refuse
+from node.runtime.calls import NoAnswer, Routes
+from node.service import Host
+from node.services.tasks.read import TaskReads
+from node.services.tasks.write import require_disks
+from sharding.ids import parse
+from state.facts import Letter, Letters, key_of
+
+PATIENCE = 10.0
+"""Seconds for the answer of one replica."""
+
+
+class LetterWrites:
+    """Any replica may write letters, so a shard does not wait for the successor of a dead steward."""
+
+    def __init__(self, host: Host) -> None:
+        self._host, self._routes = host, Routes(host.core)
+        self._reads = TaskReads(host.core, host.driver.compactor)
+        self.operations = {"letters.store": self._store, "letters.write": self._write}
+
+    async def _store(self, arguments: dict[str, Any]) -> bool:
+        """A shard -> its node. False: a replica has an older version, which takes letters only from reports."""
+        found = msgspec.convert(arguments["letters"], list[DeadLetter])
+        for some in in_facts(letters_from(arguments["origin"], found, arguments["attempt"], wall_ms())):
+            if not await self._send({"id": arguments["id"], "run": arguments["run"], "letters": some}):
+                return False
+        return True
+
+    async def _send(self, arguments: dict[str, Any]) -> bool:
+        task, reason = parse(arguments["id"]), "no replica of the task is alive"
+        assert task is not None
+        for node in self._routes.replicas(task.slot):
+            try:
+                await self._host.rpc.call(node, "letters.write", arguments, timeout=PATIENCE)
+            except (NoAnswer, Refused) as error:
+                if isinstance(error, Refused) and error.problem.status == 501:
+                    return False
+                reason = str(error)
+            else:
+                return True
+        raise refuse(503, "unavailable", reason)
+
+    async def _write(self, arguments: dict[str, Any]) -> None:
+        """The node of a shard -> a replica. Answered when the letters are as durable as a submit."""
+        reader, run = self._reads.reader(arguments["id"]), arguments["run"]
+        if reader.work.finished(run):
+            raise refuse(409, "ended", f"the run {run} has ended")
+        await self._record(reader, run, msgspec.convert(arguments["letters"], list[Letter]))
+
+    async def _record(self, reader: TaskReader, run: str, letters: list[Letter]) -> None:
+        (slot, batch, place), driver = reader.id, self._host.driver
+        key = key_of("l", batch, place, run, driver.core.writer, uuid.uuid4().hex)
+        driver.compactor.unarchive(slot, batch)
+        require_disks(await driver.write(slot, [(batch, key, Letters(letters))]), None)

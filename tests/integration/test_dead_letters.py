@@ -1,0 +1,124 @@
+"""A real node lists each dead letter once, wherever an attempt ends and whichever report is lost."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from node.client.client import Client
+from node.execution.plugins import Cadence
+from node.execution.progress import Progress
+from node.problems import refuse
+from plugins.api import Retryable
+from plugins.registry import Registry
+from tests.node.execution.samples import STORES, CountSource, MemorySink, Store
+from tests.node.running import RunningNode, over, ready
+
+
+class SteadySource(CountSource):
+    sharded = False
+
+
+class UnsteadySource(SteadySource):
+    """Each reading has other batches, as with a crawl or a program."""
+
+    steady = False
+
+    def collect(self, context: Any) -> Any:
+        self.options.size = 2 + len(self.opened) % 2
+        return super().collect(context)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    registry = Registry()
+    registry.add("collector", "steady", SteadySource)
+    registry.add("collector", "unsteady", UnsteadySource)
+    registry.add("sink", "memory", MemorySink)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Registry, "installed", lambda: registry)
+        patch.setattr("node.execution.runner.Cadence", lambda: Cadence(commit_seconds=600))
+        made = RunningNode(tmp_path_factory.mktemp("node"))
+    with closing(made):
+        made.run(ready(made.app))
+        yield made
+
+
+@pytest.fixture
+async def client(node: RunningNode) -> AsyncIterator[Client]:
+    async with Client([node.url]) as made:
+        yield made
+
+
+@pytest.fixture
+def store() -> Store:
+    STORES["letters"] = Store()
+    return STORES["letters"]
+
+
+def fail_once(store: Store, step: str) -> None:
+    def before(reached: str, _: object) -> None:
+        if reached == step and step not in store.events:
+            store.events.append(step)
+            raise Retryable("the attempt ends here")
+
+    store.before = before
+
+
+async def submit(client: Client, plugin: str, *, attempts: int = 2, room: int = 100) -> str:
+    task = {
+        "source": {"plugin": plugin, "total": 6, "size": 2, "bad": [2]},
+        "sink": {"plugin": "memory", "store": "letters", "refuse": [4], "room": room},
+        "retry": {"strategy": "fixed", "delay": 0.01, "attempts": attempts},
+    }
+    return (await client.submit(task)).id
+
+
+async def check(client: Client, task: str, store: Store) -> None:
+    ended = await over(client, task)
+    letters = (await client.dead_letters(task)).items
+    assert sorted(str(letter.record) for letter in letters) == ["bad 2 ", "{'n': 4}"]
+    assert store.all() == [1, 3, 5, 6]
+    assert ended.run is not None
+    assert (ended.state, ended.run.records.read, ended.run.records.dead) == ("partial", 6, 2)
+
+
+@pytest.mark.parametrize("step", ["commit", "committed"])
+@pytest.mark.parametrize("plugin", ["steady", "unsteady"])
+async def test_an_attempt_ends_at_its_commit(client: Client, store: Store, plugin: str, step: str) -> None:
+    fail_once(store, step)
+    await check(client, await submit(client, plugin), store)
+
+
+async def test_a_run_fails_at_its_commit_and_is_retried(client: Client, store: Store) -> None:
+    fail_once(store, "commit")
+    task = await submit(client, "unsteady", attempts=1)
+    assert (await over(client, task)).state == "failed"
+    await client.control(task, "retry")
+    await check(client, task, store)
+
+
+async def test_progress_reports_are_lost(
+    client: Client, store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So it is while the steward is dead, and the shard goes on at another node."""
+    monkeypatch.setattr(Progress, "_send", lambda *_: None)
+    await check(client, await submit(client, "steady", room=1), store)
+
+
+async def test_no_commit_while_no_replica_takes_the_letters(
+    client: Client, store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def disk_is_full(*_: object) -> None:
+        raise refuse(507, "disk", "the disk is full")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("node.services.tasks.dead_letters.LetterWrites._record", disk_is_full)
+        task = await submit(client, "unsteady")
+        async with asyncio.timeout(60):
+            while "the disk is full" not in str(await client.errors(task)):
+                await asyncio.sleep(0.02)
+        assert not store.commits
+    await check(client, task, store)
