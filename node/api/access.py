@@ -40,7 +40,7 @@ class TokenBearers:
             raise self._refused(text)
         self._tokens.uses[key] = int(now)
         self._connected[request.protocol] = key
-        return Caller(record.name, record.plain_role, record.tenant)
+        return Caller(record.name, record.plain_role, record.tenant, record.expires)
 
     def _refused(self, text: str) -> Refused:
         record = self._tokens.get(verifier_of(text))

@@ -99,6 +99,8 @@ class Caller(NamedTuple):
     name: str
     role: str
     tenant: str | None = None
+    expires: int = 0
+    """Unix seconds; 0: never."""
 
 
 CALLER = web.RequestKey("caller", Caller)

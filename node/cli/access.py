@@ -26,6 +26,8 @@ def create(
 ) -> int:
     """Create an access token, and print it. Nobody can show it again.
 
+    It expires no later than the token with which you create it.
+
     For example:
 
         collect access create grafana --role viewer

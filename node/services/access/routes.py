@@ -8,7 +8,7 @@ from msgspec import Meta
 from node.api.auth import OWNER
 from node.api.request import check_parameters, read_table
 from node.api.response import json_answer
-from node.api.route import Route, own_tenant, part, record_change
+from node.api.route import CALLER, Route, own_tenant, part, record_change
 from node.problems import invalid
 from node.schema import AccessToken, CreatedAccessToken, Name, Role
 from node.security.access_tokens import NAME
@@ -42,7 +42,7 @@ class AccessTokenBody(Section):
 
 
 async def create(request: web.Request) -> web.Response:
-    """The answer is the only place where the token is ever shown."""
+    """The answer is the only place where the token is ever shown. It expires no later than your own token."""
     check_parameters(request)
     body, _ = await read_table(request, AccessTokenBody)
     problems = Problems()
@@ -60,7 +60,7 @@ async def create(request: web.Request) -> web.Response:
     if problems.items:
         raise invalid(problems.items, "the access token")
     created = await part(request, Tokens).create(
-        body.name, body.role, body.expires, tenant=own or body.tenant
+        body.name, body.role, body.expires, tenant=own or body.tenant, latest=request[CALLER].expires
     )
     record_change(
         request, None, {key: getattr(created, key) for key in ("id", "role", "tenant", "expires_at")}

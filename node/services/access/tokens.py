@@ -42,11 +42,19 @@ class Tokens:
         return sorted(shown, key=lambda token: (token.state != "valid", token.name, token.created_at))
 
     async def create(
-        self, name: str, role: Role, life: float | None, *, tenant: str | None = None, login: bool = False
+        self,
+        name: str,
+        role: Role,
+        life: float | None,
+        *,
+        tenant: str | None = None,
+        login: bool = False,
+        latest: int = 0,
     ) -> CreatedAccessToken:
         """Raises Refused 404 for an unknown tenant, and 409 if a valid token of the same tenant has this name.
 
         `login`: the name is that of a person, who may be signed in several times.
+        `latest`: Unix seconds at which it expires at the latest; 0: no limit.
         """
         if tenant == "default":
             remedy = "create another with `collect tenant create NAME`"
@@ -74,7 +82,7 @@ class Tokens:
             name=name,
             role=f"{role}@{tenant}" if tenant else role,
             created=int(now),
-            expires=int(now + life) if life else 0,
+            expires=min(filter(None, (int(now + life) if life else 0, latest)), default=0),
         )
 
         async def add(enrollment: Enrollment) -> None:

@@ -72,3 +72,16 @@ async def test_the_description_names_the_role(http: ClientSession) -> None:
     assert paths["/v1/tasks"]["get"]["x-scope"] == "tenant"
     assert "403" not in paths["/healthz"]["get"]["responses"]
     assert paths["/healthz"]["get"]["security"] == []
+
+
+async def test_a_token_does_not_outlast_its_creator(node: RunningNode, bare: ClientSession) -> None:
+    async with Client([node.url]) as client:
+        admin = await client.create_access_token("for-a-day", role="admin", expires="1d")
+
+    async def expiry(name: str, **more: str) -> str:
+        body, headers = {"name": name, "role": "admin", **more}, {"Authorization": f"Bearer {admin.token}"}
+        async with bare.post("/v1/access-tokens", json=body, headers=headers) as answer:
+            return str((await answer.json())["expires_at"])
+
+    assert await expiry("lasting") == await expiry("longer", expires="30d") == admin.expires_at
+    assert await expiry("shorter", expires="1h") < str(admin.expires_at)
