@@ -328,9 +328,12 @@ class Permit(msgspec.Struct):
 class Network(Protocol):
     """The `[network]` rules of the node, for plugins that open their own connections."""
 
-    async def check_host(self, host: str, port: int) -> None:
+    async def check_host(self, host: str, port: int) -> Sequence[str]:
         """Call it before you connect. Raises Permanent (code "network") if the rules refuse an address of the host, and
         Retryable (code "unreachable") if the host has none.
+
+        Connect to one of the returned addresses: the next look-up of the name may give others. `plugins.net.address_of`
+        chooses one.
         """
         ...
 

@@ -18,11 +18,14 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from plugins import api
 from plugins.api import CollectError, Permanent, Retryable
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
+PROBE = 5.0
+"""Seconds to wait for one address of a host, before the next is tried."""
 _REFUSED: tuple[tuple[Network, str], ...] = tuple(
     (ipaddress.ip_network(network), reason)
     for network, reason in (
@@ -143,10 +146,10 @@ class NetworkRules:
             f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network"
         )
 
-    async def check_host(self, host: str, port: int) -> None:
+    async def check_host(self, host: str, port: int) -> list[str]:
         """For plugins that connect by themselves; see `plugins.api.Network`.
 
-        Their drivers resolve the name again and may take any address, so all addresses must be allowed.
+        A driver may take any address, so all addresses must be allowed.
         """
         try:
             found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -154,8 +157,26 @@ class NetworkRules:
             raise Retryable(
                 f"the host {host!r} has no address ({error.strerror}); check its name", code="unreachable"
             ) from None
-        for address in {str(entry[4][0]) for entry in found}:
+        addresses = list(dict.fromkeys(str(entry[4][0]) for entry in found))
+        for address in addresses:
             self.check(host, address)
+        return addresses
+
+
+async def address_of(network: api.Network | None, host: str, port: int) -> str:
+    """What to give a driver in place of the name: a checked address. Of several, the first that takes a connection."""
+    if network is None:
+        return host
+    *others, last = await network.check_host(host, port)
+    for address in others:
+        with contextlib.suppress(OSError):
+            async with asyncio.timeout(PROBE):
+                transport, _ = await asyncio.get_running_loop().create_connection(
+                    asyncio.Protocol, address, port
+                )
+            transport.close()
+            return address
+    return last
 
 
 def _forms(ip: Address) -> tuple[Address, ...]:

@@ -46,8 +46,7 @@ async def store_of(context: PluginContext, path: str) -> Store:
     if not is_url(path):
         return FolderStore(context.roots, path)
     s3 = context.options.s3 or S3()
-    await check_network(context, s3)
-    return BucketStore(path, s3, COMMITS)
+    return BucketStore(path, s3, COMMITS, await check_network(context, s3))
 
 
 async def place_of(context: PluginContext) -> Place:
@@ -55,8 +54,7 @@ async def place_of(context: PluginContext) -> Place:
     options = context.options
     if options.path.startswith("s3://"):
         s3 = options.s3 or S3()
-        await check_network(context, s3)
-        return BucketFiles(options.path, s3)
+        return BucketFiles(options.path, s3, await check_network(context, s3))
     if is_url(options.path):
         from plugins.files.web import WebFile  # few workers need it, and it takes long to load
 

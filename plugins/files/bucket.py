@@ -12,7 +12,7 @@ import msgspec
 from plugins.api import CollectError, Permanent, PluginContext, Retryable
 from plugins.files.places import File, near
 from plugins.files.ranged import ranged
-from plugins.net import certificate_error
+from plugins.net import address_of, certificate_error
 from plugins.options import InvalidOption, MaybeSecret, Secret, about
 from plugins.tree import fixed, is_pattern, matches
 
@@ -51,22 +51,28 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         return self.endpoint or f"https://s3.{self.region}.amazonaws.com"
 
 
-async def check_network(context: PluginContext, options: S3) -> None:
-    """Raises Permanent if the node may not connect to the store."""
+async def check_network(context: PluginContext, options: S3) -> str:
+    """The checked address of a store without TLS. Raises Permanent if the node may not connect to the store.
+
+    With TLS it is "": obstore cannot take an address apart from the name, and the certificate proves the server.
+    """
     parts = urlsplit(options.url)
+    if parts.scheme == "http":
+        return await address_of(context.network, parts.hostname or "", parts.port or 80)
     if context.network is not None:
-        await context.network.check_host(
-            parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
-        )
+        await context.network.check_host(parts.hostname or "", parts.port or 443)
+    return ""
 
 
-def _only(url: str) -> "ClientConfig":
+def _only(url: str, address: str) -> "ClientConfig":
     """Options that keep all requests at this store.
 
     obstore follows every redirect, also to a refused address, and has no option against that. So the store becomes the
     proxy for all other hosts. A proxy from the environment stays, and must guard the network itself.
     """
     from urllib.request import getproxies, proxy_bypass
+
+    from yarl import URL
 
     parts = urlsplit(url)
     host, plain = parts.hostname or "", parts.scheme == "http"
@@ -75,7 +81,7 @@ def _only(url: str) -> "ClientConfig":
     # An exclusion also covers the names below the host. Only TLS proves that they belong to the store.
     return {
         "allow_http": plain,
-        "proxy_url": f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}",
+        "proxy_url": str(URL(url).origin().with_host(address or host)),
         "proxy_excludes": "" if plain else host,
     }
 
@@ -83,7 +89,7 @@ def _only(url: str) -> "ClientConfig":
 class Bucket:
     """A connection. `name`: the bucket. `store`: what the functions of obstore want."""
 
-    def __init__(self, path: str, options: S3) -> None:
+    def __init__(self, path: str, options: S3, address: str) -> None:
         from obstore.store import S3Store
 
         self.name, _, self.path = path.removeprefix(SCHEME).partition("/")
@@ -104,7 +110,7 @@ class Bucket:
             endpoint=options.url,
             region=options.region,
             client_options={
-                **_only(options.url),
+                **_only(options.url, address),
                 "timeout": timedelta(seconds=60),
                 "connect_timeout": timedelta(seconds=10),
             },
@@ -175,8 +181,8 @@ class Bucket:
 class BucketFiles:
     """The objects of a path such as `s3://bucket/sales/*.csv`."""
 
-    def __init__(self, path: str, options: S3) -> None:
-        self._path, self._bucket = path, Bucket(path, options)
+    def __init__(self, path: str, options: S3, address: str = "") -> None:
+        self._path, self._bucket = path, Bucket(path, options, address)
         self._pattern = self._bucket.path
         self._fixed = fixed(self._pattern)
 

@@ -55,9 +55,9 @@ class Listing:
 
 
 class BucketStore:
-    def __init__(self, path: str, options: S3, kept: str) -> None:
+    def __init__(self, path: str, options: S3, kept: str, address: str = "") -> None:
         """`kept`: files in this folder never change."""
-        self._bucket = Bucket(path, options)
+        self._bucket = Bucket(path, options, address)
         self._prefix = f"{self._bucket.path.strip('/')}/".lstrip("/")
         self._kept = kept
         self._read: dict[str, bytes] = {}

@@ -58,7 +58,7 @@ class Mongo:
         self._options = options
         self._network = network
         self._client: AsyncMongoClient[dict[str, Any]] | None = None
-        self._checks: dict[tuple[str, int | None], asyncio.Task[None]] = {}
+        self._checks: dict[tuple[str, int | None], asyncio.Task[object]] = {}
 
     async def client(self) -> "AsyncMongoClient[dict[str, Any]]":
         if self._client is None:
@@ -80,7 +80,7 @@ class Mongo:
             self._client = AsyncMongoClient(self._options.url, password=self._options.password, **own)
         return self._client
 
-    def _check(self, address: tuple[str, int | None]) -> asyncio.Task[None]:
+    def _check(self, address: tuple[str, int | None]) -> asyncio.Task[object]:
         assert self._network is not None
         if address not in self._checks:
             self._checks[address] = asyncio.create_task(self._network.check_host(address[0], address[1] or 0))

@@ -4,12 +4,12 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
 from plugins.api import CollectError, Network, Permanent, Retryable
-from plugins.net import certificate_error
+from plugins.net import address_of, certificate_error
 from plugins.options import Secret, about, check_driver_url, needs
 
 if TYPE_CHECKING:
@@ -53,11 +53,11 @@ class Rabbit:
 
             url = URL(self._options.url)
             port = url.port or SCHEMES[url.scheme]
-            if self._network is not None:
-                await self._network.check_host(url.host or "", port)
+            address = await address_of(self._network, url.host or "", port)
+            tls: dict[str, Any] = {"server_hostname": url.host} if url.scheme == "amqps" else {}
             async with asyncio.timeout(PATIENCE):
                 given = url.update_query(name="collect-node").with_password(self._options.password or "guest")
-                self._connection = await aiormq.connect(given)
+                self._connection = await aiormq.connect(given.with_host(address), **tls)
                 self._channel = await self._connection.channel(on_return_raises=True)
         return self._channel
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 
 from plugins.api import CollectError, CollectRequest, Permanent, PluginContext, Retryable, ShardPlan, Stream
-from plugins.net import certificate_error
+from plugins.net import address_of, certificate_error
 from plugins.options import Secret, about, check_driver_url
 
 if TYPE_CHECKING:
@@ -49,8 +49,7 @@ class Connection:
             from redis.asyncio import Redis
 
             parts = check_driver_url(self._options.url, SCHEMES, "")
-            if self._network is not None:
-                await self._network.check_host(parts.hostname or "", parts.port or PORT)
+            address = await address_of(self._network, parts.hostname or "", parts.port or PORT)
             self._redis = Redis.from_url(
                 self._options.url,
                 password=self._options.password,
@@ -58,12 +57,24 @@ class Connection:
                 socket_connect_timeout=PATIENCE,
                 socket_timeout=PATIENCE,
             )
+            pool = self._redis.connection_pool
+            pool.connection_class = _at(address, pool.connection_class)
         return self._redis
 
     async def close(self) -> None:
         redis, self._redis = self._redis, None
         if redis is not None:
             await redis.aclose()
+
+
+def _at(address: str, kind: Any) -> Any:
+    """A class of connections that go to this address. TLS still checks the name."""
+
+    def arguments(self: Any) -> dict[str, Any]:
+        given = kind._connection_arguments(self)  # noqa: SLF001 -- the driver has no option for it
+        return {**given, "host": address, "server_hostname": self.host if "ssl" in given else None}
+
+    return type(kind.__name__, (kind,), {"_connection_arguments": arguments})
 
 
 class Cancellation:

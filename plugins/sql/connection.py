@@ -5,6 +5,7 @@ from typing import Annotated
 import msgspec
 
 from plugins.api import PluginContext
+from plugins.net import address_of
 from plugins.options import InvalidOption, Secret, about, needs
 from plugins.sql.database import Database
 from plugins.sql.place import EXAMPLES, Access, OpenPassword, Place, Tls, parse
@@ -73,9 +74,14 @@ async def connected(context: PluginContext, *, writes: bool = False) -> Database
         return await Sqlite(
             context.roots.resolve(place.path), place.path, options.timeout, writes=writes
         ).connect()
-    if context.network is not None:
-        await context.network.check_host(place.host, place.port)
-    access = Access(place=place, password=options.password or "", tls=options.tls, timeout=options.timeout)
+    address = await address_of(context.network, place.host, place.port)
+    access = Access(
+        place=place,
+        address=address,
+        password=options.password or "",
+        tls=options.tls,
+        timeout=options.timeout,
+    )
     return await server(access).connect()
 
 

@@ -24,7 +24,7 @@ from plugins import ordering
 from plugins.api import CollectError, Permanent, Retryable
 from plugins.sql.database import VALUE, Column, Database, Index, Page, Row, Table
 from plugins.sql.kinds import INT64
-from plugins.sql.place import Access, Tls, shown, tls_context, unreachable
+from plugins.sql.place import Access, shown, tls_context, unreachable
 from plugins.sql.values import (
     as_text,
     decimal,
@@ -142,7 +142,7 @@ class Mysql(Database):
     async def connect(self) -> Self:
         place, timeout = self._access.place, self._access.timeout
         settings = {
-            "host": place.host,
+            "host": self._access.address or place.host,
             "port": place.port,
             "user": place.user,
             "password": self._access.password,
@@ -152,7 +152,7 @@ class Mysql(Database):
             "binary_prefix": True,
         }
         with self.explained():
-            self.connection = await _connected(settings, self._access.tls)
+            self.connection = await _connected(settings, self._access)
         self._mariadb = "MariaDB" in self.connection.server_version
         exact = "utf8mb4_nopad_bin" if self._mariadb else "utf8mb4_bin"
         self.types = {**_TYPES, "name": f"VARCHAR(190) CHARACTER SET utf8mb4 COLLATE {exact}"}
@@ -382,11 +382,11 @@ class Mysql(Database):
         )
 
 
-async def _connected(settings: dict[str, Any], tls: Tls) -> Any:
-    server = (settings["host"], settings["port"])
+async def _connected(settings: dict[str, Any], access: Access) -> Any:
+    tls, server = access.tls, (access.place.host, access.place.port)
     if tls != "auto" or server not in _without_tls:
         try:
-            return await asyncmy.connect(**settings, ssl=tls_context(tls))
+            return await asyncmy.connect(**settings, ssl=tls_context(access))
         except errors.OperationalError as error:
             if tls != "auto" or not isinstance(error.__cause__, ssl.SSLError):
                 raise

@@ -2,7 +2,7 @@
 
 import os
 import ssl
-from typing import Literal
+from typing import Any, Literal
 from urllib.parse import unquote, urlsplit
 
 import msgspec
@@ -77,20 +77,35 @@ def parse(url: str) -> Place:
 
 
 class Access(msgspec.Struct, frozen=True, kw_only=True):
-    """How to connect to a server. `timeout`: seconds that one statement may take."""
+    """How to connect to a server. `timeout`: seconds that one statement may take.
+
+    `address`: of the host, if `[network]` has checked it.
+    """
 
     place: Place
+    address: str = ""
     password: str = ""
     tls: Tls = "auto"
     timeout: float = 600.0
 
 
-def tls_context(tls: Tls) -> ssl.SSLContext:
+class _NamedContext(ssl.SSLContext):
+    """Asks the server for `name`, although the driver knows only an address."""
+
+    name: str
+
+    def wrap_bio(self, *given: Any, **named: Any) -> ssl.SSLObject:
+        return super().wrap_bio(*given, **{**named, "server_hostname": self.name})
+
+
+def tls_context(access: Access) -> ssl.SSLContext:
     """Only "verify" checks the certificate and the name of the server."""
-    if tls == "verify":
-        return ssl.create_default_context()
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # without certificates, which take long to load
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context = _NamedContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.name = access.place.host
+    if access.tls == "verify":
+        context.load_default_certs()
+    else:
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
 
 

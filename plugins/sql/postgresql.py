@@ -30,7 +30,6 @@ NUL = b"\\u0000"
 """The character NUL in JSON."""
 CHUNK = 200
 """Rows between two checks of how large a page has become."""
-TLS = {"auto": "prefer", "on": "require"}
 
 
 def _iso_utc(text: str) -> str:
@@ -106,17 +105,23 @@ class Postgresql(Database):
         self._connection: Any = None
 
     async def connect(self) -> Self:
-        place, tls = self._access.place, self._access.tls
+        access, place = self._access, self._access.place
+        connect = functools.partial(
+            asyncpg.connect,
+            host=access.address or place.host,
+            port=place.port,
+            user=place.user,
+            password=access.password,
+            database=place.database or None,
+            statement_cache_size=0,
+        )
         with self._explained():
-            self._connection = await asyncpg.connect(
-                host=place.host,
-                port=place.port,
-                user=place.user,
-                password=self._access.password,
-                database=place.database or None,
-                ssl=TLS.get(tls) or tls_context(tls),
-                statement_cache_size=0,
-            )
+            try:  # not the driver's mode "prefer": it would not tell the server's name, by which some hosts route
+                self._connection = await connect(ssl=tls_context(access))
+            except (OSError, asyncpg.InvalidAuthorizationSpecificationError) as error:
+                if access.tls != "auto" or "SSL" not in str(error):
+                    raise
+                self._connection = await connect(ssl=False)
         return self
 
     def quoted(self, *names: str) -> str:

@@ -43,9 +43,10 @@ async def test_a_task_does_not_get_the_store_of_the_backup(
 
 
 class OnlyLocalhost:
-    async def check_host(self, host: str, _port: int, /) -> None:
+    async def check_host(self, host: str, _port: int, /) -> list[str]:
         if host != "localhost":
             raise Permanent(f"{host} is refused", code="network")
+        return ["127.0.0.1"]
 
 
 @pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")

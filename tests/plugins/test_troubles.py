@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from aiohttp import web
+from msgspec.structs import replace
 
 from plugins.api import Batch, CollectError, RunSummary, SinkContext
 from plugins.http.session import Web
@@ -99,13 +100,14 @@ SYSTEMS = {
 }
 
 
-async def failure(plugin: str, options: Any, folder: Path) -> str:
+async def failure(plugin: str, options: Any, folder: Path, network: NetworkRules | None = None) -> str:
     """The error with which a run ends."""
     role, _, name = plugin.partition(" ")
     kind = PLUGINS.get(KINDS[role], name)
     session = Web(NetworkRules(allow=["127.0.0.0/8"], ca_file=EXPIRED))
     made, given = kind(), resolve(kind.Options, options, lambda _: SECRET)
-    await made.initialize(plugin_context(given, roots=FolderRoots(folder), http=session.session))
+    context = plugin_context(given, roots=FolderRoots(folder), http=session.session)
+    await made.initialize(replace(context, network=network))
     with pytest.raises(CollectError) as caught:
         await (_read(made) if role == "source" else _write(made))
     with contextlib.suppress(CollectError):
@@ -253,10 +255,12 @@ async def test_expired_certificate(
 
 
 @contextlib.contextmanager
-def _expired(begin: Iterable[bytes | int]) -> Iterator[str]:
-    """The address of a server with an expired certificate."""
+def _expired(begin: Iterable[bytes | int], names: list[str | None] | None = None) -> Iterator[str]:
+    """The address of a server with an expired certificate. `names` gets those that clients ask for."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(EXPIRED)
+    if names is not None:
+        context.sni_callback = lambda _socket, name, _context: names.append(name)
 
     def serve() -> None:
         with contextlib.suppress(OSError):  # the listener is closed
@@ -282,6 +286,35 @@ async def test_a_port_of_another_service(tmp_path: Path) -> None:
     with _expired([b"HTTP/1.1 400 Bad Request\r\n\r\n"]) as host:
         told = "cannot connect to the server {host}: …; check the host and the port in the URL, and that …"
         await tell("mariadb", "source sql", host, told, tmp_path)
+
+
+# ---- a name that changes its address
+
+
+class Rebinding(NetworkRules):
+    """Only the check finds addresses for the name. No server has the first and the last."""
+
+    async def check_host(self, host: str, port: int) -> list[str]:
+        return ["127.0.0.2", "127.0.0.1", "127.0.0.3"]
+
+
+@pytest.mark.parametrize("system", ["mariadb", "postgresql", "rabbitmq", "redis"])
+async def test_a_driver_asks_the_checked_address_for_the_name(system: str, tmp_path: Path) -> None:
+    plugin, own = next(iter(SYSTEMS[system].plugins.items()))
+    options, names = SYSTEMS[system].options | own | ENCRYPTED[system], list[str | None]()
+    with _expired(BEGIN.get(system, ()), names) as host:
+        options = placed(options, host.replace("localhost", "db.invalid"))
+        assert "the certificate" in await failure(plugin, options, tmp_path, Rebinding())
+    assert set(names) == {"db.invalid"}
+
+
+@pytest.mark.parametrize("plugin", SYSTEMS["s3"].plugins)
+async def test_a_bucket_without_tls_is_asked_at_the_checked_address(plugin: str, tmp_path: Path) -> None:
+    async with serving() as store:
+        store.handler, host = always(lambda: web.Response(status=403)), f"s3.invalid:{store.server.port}"
+        options = placed(SYSTEMS["s3"].options | SYSTEMS["s3"].plugins[plugin], host)
+        await failure(plugin, options, tmp_path, Rebinding())
+    assert store.asked[0].headers["Host"] == host
 
 
 # ---- a missing table, collection, queue, bucket or file
