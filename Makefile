@@ -19,7 +19,7 @@ FUZZ_UPDATES ?= 1000000
 export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: help demo test servers check docs sim sim-day sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page bench-tenants pictures fmt lock audit dist deploy-test
-.PHONY: connectors bench-crawl bench-rates bench-concurrency
+.PHONY: connectors outages bench-crawl bench-rates bench-concurrency
 
 help:
 	@echo "make demo   start three nodes here, collect real input through them, kill one, compare the result"
@@ -43,6 +43,7 @@ help:
 	@echo "make dist   build wheel and sources into dist/; the same commit gives the same bytes"
 	@echo "make bench-tenants  what a token costs, and how tenants share three nodes"
 	@echo "make connectors  real Singer taps and targets, an Airbyte manifest and a crawl of python3-doc, each killed once"
+	@echo "make outages  OUTAGE_SECONDS=60: stop the server of each store under load, then verify"
 	@echo "make bench-crawl  pages/s of a crawl, against Scrapy"
 	@echo "make fmt    format the code"
 	@echo "make lock   pin the newest versions of all packages, with their hashes"
@@ -140,6 +141,9 @@ bench-tenants: $(VENV)/ready
 
 connectors: $(VENV)/ready
 	$(BIN)/python -m pytest -q -s tests/connectors/proofs.py $(PYTEST_ARGS)
+
+outages: $(VENV)/ready
+	$(BIN)/python -m pytest -q -s tests/connectors/outages.py $(PYTEST_ARGS)
 
 bench-crawl: $(VENV)/ready
 	$(BIN)/python -m tests.connectors.bench_crawl

@@ -1,0 +1,139 @@
+"""`make outages`: the server of each store stops for a minute, while three nodes run tasks. Then all must be equal."""
+
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+from redis import Redis
+
+from node.client.client import Client
+from node.services.stores.rows import RUNS
+from tests import servers
+from tests.node.services.stores.test_stores import SMALL, Documents, states, until, warned
+from tests.plugins.databases import Base
+from tests.plugins.http_server import always, serving
+from tests.plugins.queues import Queue
+from tests.ports import free_ports
+from tests.scenarios.mesh import Mesh, finished
+
+pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
+
+OUTAGE = float(os.environ.get("OUTAGE_SECONDS", "60"))
+AROUND = 5.0
+"""Seconds of load before and after the outage."""
+
+
+@contextlib.contextmanager
+def run_mongod(folder: Path, *, port: int) -> Iterator[str]:
+    command = ["mongod", "--dbpath", str(folder), "--port", str(port), "--nounixsocket"]
+    with servers.running(command, folder, lambda: socket.create_connection(("127.0.0.1", port), 1).close()):
+        yield f"mongodb://127.0.0.1:{port}"
+
+
+SERVERS: dict[str, Callable[..., contextlib.AbstractContextManager[str]]] = {
+    "mysql": servers.run_mariadb,
+    "postgresql": servers.run_postgresql,
+    "mongodb": run_mongod if shutil.which("mongod") else servers.run_mongodb,
+    "redis": servers.run_redis,
+    "rabbitmq": servers.run_rabbitmq,
+}
+
+
+class Server(contextlib.ExitStack):
+    """`close` stops it. It starts again with the same port and data."""
+
+    def __init__(self, store: str, folder: Path) -> None:
+        super().__init__()
+        self.store, self._folder, self._port = store, folder, free_ports(3)
+        self.url = self.start()
+
+    def start(self) -> str:
+        return self.enter_context(SERVERS[self.store](self._folder, port=self._port))
+
+
+@pytest.fixture
+def server(store: str) -> Iterator[Server]:
+    with tempfile.TemporaryDirectory() as folder, Server(store, Path(folder)) as made:
+        yield made
+
+
+async def load(client: Client, url: str, ids: list[str], done: asyncio.Event) -> None:
+    """Each task looks up an answer in the cache, and every second one finds it."""
+    for number in itertools.takewhile(lambda _: not done.is_set(), itertools.count()):
+        source = {"plugin": "http", "url": f"{url}/{number // 2}", "cache": 3600}
+        ids.append((await client.submit({"source": source, "sink": {"plugin": "discard"}})).id)
+        await asyncio.sleep(0.05)
+
+
+async def interrupt(server: Server, client: Client, ids: list[str]) -> None:
+    await asyncio.sleep(AROUND)
+    await warned(client, wanted=False)
+    await asyncio.to_thread(server.close)
+    before = len(ids)
+    await asyncio.gather(warned(client), asyncio.sleep(OUTAGE))
+    assert (await client.task(ids[(before + len(ids)) // 2])).state == "succeeded"
+    print(f"\n{server.store}: {len(ids) - before} tasks during {OUTAGE:g} s without it")
+    await asyncio.to_thread(server.start)
+    await warned(client, wanted=False)
+    await asyncio.sleep(AROUND)
+
+
+@contextlib.asynccontextmanager
+async def after_outage(server: Server, url: str, folder: Path) -> AsyncIterator[list[str]]:
+    """Yields the ids of the tasks, which have all succeeded. Then `collect verify` must find nothing."""
+    mesh, ids, done = Mesh(folder), list[str](), asyncio.Event()
+    with mesh.config.open("a") as config:
+        config.write(f'[network]\nallow = ["127.0.0.1"]\n[stores.{server.store}]\nurl = "{url}"\n')
+    node = mesh.nodes[0]
+    async with serving() as api, mesh, node.client() as client:
+        api.handler = always(lambda: web.json_response([{"id": 1}]))
+        async with asyncio.TaskGroup() as group:
+            group.create_task(load(client, api.url(), ids, done))
+            await interrupt(server, client, ids)
+            done.set()
+        assert {(await finished(node, one)).state for one in ids} == {"succeeded"}
+        yield ids
+        verify = [str(Path(sys.executable).with_name("collect")), "verify", "--url", node.url]
+        await asyncio.to_thread(subprocess.run, verify, check=True)
+
+
+@pytest.mark.parametrize("store", ["mysql", "postgresql", "mongodb"])
+async def test_a_mirror_gets_every_task_and_run(server: Server, tmp_path: Path) -> None:
+    base = Documents(server.url) if server.store == "mongodb" else Base(server.url)
+    async with after_outage(server, base.url, tmp_path) as ids:
+        await until(lambda: states(base) == states(base, RUNS) == dict.fromkeys(ids, "succeeded"))
+
+
+@pytest.mark.parametrize("store", ["redis"])
+async def test_the_cache_fills_again(server: Server, tmp_path: Path) -> None:
+    """The server comes back empty."""
+    async with after_outage(server, server.url, tmp_path):
+        with Redis.from_url(server.url) as redis:
+            assert redis.keys("collect:default:answer:*")
+
+
+@pytest.mark.parametrize("store", ["rabbitmq"])
+async def test_every_event_arrives_and_tasks_are_taken_again(server: Server, tmp_path: Path) -> None:
+    events = Queue(server.url)
+
+    def succeeded() -> set[Any]:
+        return {event["data"]["task"] for event in events.messages()}
+
+    async with events.channel() as channel:
+        await channel.exchange_declare("collect.events", exchange_type="topic", durable=True)
+        await channel.queue_bind(events.name, "collect.events", "task.succeeded")
+    async with after_outage(server, server.url, tmp_path) as ids, events.channel() as channel:
+        await channel.basic_publish(json.dumps(SMALL).encode(), routing_key="collect.tasks")
+        await until(lambda: succeeded() > set(ids))
