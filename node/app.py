@@ -51,15 +51,13 @@ from node.runtime.quotas import Quotas
 from node.runtime.settings import MeshSettings
 from node.runtime.storage import Storage
 from node.runtime.task_counts import TaskCounts
-from node.security.access_tokens import ACCESS_FILE, AccessTokens
-from node.security.alert_log import ALERTS_FILE, AlertLog
-from node.security.audit_heads import HEADS_FILE, AuditHeads
+from node.security.access_tokens import AccessTokens
 from node.security.data_keys import DataKeys
 from node.security.keyring import KeyRing
 from node.security.keys import boot_floor, load_keys, next_boot, raise_boot
-from node.security.revisions import SETTINGS_FILE, Revisions
+from node.security.revisions import Revisions
 from node.security.roster import ROSTER_FILE, Roster
-from node.service import Background, Host, Service, make_services
+from node.service import Background, C, Host, Service, make_services
 from node.services import SERVICES
 from node.transport.base import BULK_HWM, BULK_MESSAGE
 from node.transport.gate import ZapHandler
@@ -122,9 +120,8 @@ class App:
         self.me, self.roster = keys.id, roster
         registry, rules = Registry.installed(), NetworkRules(**msgspec.structs.asdict(config.network))
         roots = roots_of(config)
-        self.access, audit_heads = _load_commons(data.path)
-        alert_log = AlertLog.load(data.path / ALERTS_FILE, time.time())
-        revisions = Revisions.load(data.path / SETTINGS_FILE, time.time())
+        self.access, revisions = _load(AccessTokens, data.path), _load(Revisions, data.path)
+        commons = {kind: _load(kind, data.path) for service in self._services for kind in service.commons}
 
         secrets, storage = _open_data(config, salvage=self._salvage)
         self.core = _new_core(config, keys.id, boot, registry, storage, founded=start.founded)
@@ -195,7 +192,7 @@ class App:
                 boot=boot,
                 ring=ring,
                 roster=roster,
-                commons=(revisions, alert_log, self.access, audit_heads),
+                commons=(revisions, self.access, *commons.values()),
             ),
             self._membership_settings(),
             on_change=self._member_changed,
@@ -226,9 +223,8 @@ class App:
             roots=roots,
             secrets=secrets,
             access=self.access,
-            audit_heads=audit_heads,
+            commons=commons,
             rules=rules,
-            alert_log=alert_log,
             quotas=self.quotas,
             refused=self._refused,
             notices=self._notices,
@@ -417,10 +413,9 @@ def _open_data(config: Config, *, salvage: bool) -> tuple[Secrets, Storage]:
     return secrets, storage
 
 
-def _load_commons(folder: Path) -> tuple[AccessTokens, AuditHeads]:
-    """What all members hold, from the data directory. Raises BadRoster."""
-    now = time.time()
-    return AccessTokens.load(folder / ACCESS_FILE, now), AuditHeads.load(folder / HEADS_FILE, now)
+def _load(kind: type[C], folder: Path) -> C:
+    """Records that all members hold, from the data directory. Raises BadRoster."""
+    return kind.load(folder / kind.file, time.time())
 
 
 def _new_core(

@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple, TypeVar, cast
 
 from structlog import get_logger
 
@@ -33,14 +33,15 @@ from node.runtime.quotas import Quotas
 from node.runtime.settings import MeshSettings
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import AccessTokens
-from node.security.alert_log import AlertLog
-from node.security.audit_heads import AuditHeads
+from node.security.commons import Commons
 from node.security.keyring import KeyRing
 from node.security.roster import Roster
 from plugins.net import NetworkRules
 from plugins.registry import Registry
 
 log = get_logger(__name__)
+
+C = TypeVar("C", bound=Commons[Any])
 
 CANCEL_AGAIN = 15.0  # seconds that a cancelled coroutine has to clean up
 
@@ -86,9 +87,8 @@ class Host:
     roots: FolderRoots
     secrets: Secrets
     access: AccessTokens
-    audit_heads: AuditHeads
+    commons: Mapping[type[Commons[Any]], Commons[Any]]
     rules: NetworkRules
-    alert_log: AlertLog
     refused: Callable[[], int]
     """How many connections and messages of strangers were refused."""
     notices: Callable[[], Iterable[str]]
@@ -105,18 +105,24 @@ class Host:
     def rpc(self) -> Rpc:
         return self.driver.rpc
 
+    def shared(self, kind: type[C]) -> C:
+        """The records of a kind that a service names in `commons`."""
+        return cast("C", self.commons[kind])
+
 
 class Service:
     """A capability. Every part is optional.
 
     `routes`: its HTTP operations. `parts`: the objects that its handlers get with `part(request, Type)`.
     `settings`: its keys in the settings of the mesh. It reads their values from `host.settings`.
+    `commons`: its kinds of records that all members hold. It gets them from `host.shared`.
     `calls`: name -> what other nodes may ask of this node; the names are wire format.
     `guards`: may refuse any HTTP request. `witnesses`: see each answer. `checks`: may refuse a submit.
     """
 
     routes: ClassVar[Sequence[Route]] = ()
     settings: ClassVar[Sequence[Setting[Any]]] = ()
+    commons: ClassVar[Sequence[type[Commons[Any]]]] = ()
     parts: Sequence[object] = ()
     calls: Mapping[str, Operation] = MappingProxyType({})
     guards: Sequence[Guard] = ()

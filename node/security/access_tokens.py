@@ -18,7 +18,6 @@ from node.security.keys import to_base32
 from node.security.roster import BadRoster
 
 PREFIX = "collect_"
-ACCESS_FILE = "access"
 SECRET_LENGTH = 20
 CHECKSUM_DIGITS = 8
 VERIFIER_LENGTH = 32
@@ -91,6 +90,7 @@ class AccessTokens(Commons[AccessTokenRecord]):
     """All access tokens that this member knows. `uses`: token -> last use here, in Unix seconds."""
 
     name, about = "access", "access tokens"
+    file = "access"
     kind = AccessTokenRecord
     most = MAX_TOKENS
     backed_up = True

@@ -53,6 +53,8 @@ class Commons(Generic[R]):
 
     name: ClassVar[str]
     about: ClassVar[str]
+    file: ClassVar[str]
+    """The name of its file in the data directory."""
     kind: ClassVar[type[Any]]
     most: ClassVar[int]
     backed_up: ClassVar[bool] = False

@@ -231,6 +231,7 @@ class JoinTokens(Commons[JoinTokenRecord]):
     """All join tokens that this member knows."""
 
     name, about = "join_tokens", "join tokens"
+    file = JOIN_TOKENS_FILE
     kind = JoinTokenRecord
     most = MAX_JOIN_TOKENS
 

@@ -20,7 +20,6 @@ import msgspec
 from node.security.commons import Commons
 from node.security.roster import BadRoster
 
-SETTINGS_FILE = "settings"
 HISTORY = 100
 MAX_BYTES = 40 * 1024
 """Of a revision. It must fit into one message."""
@@ -96,6 +95,7 @@ class Revisions(Commons[Revision]):
     """`ordered`: all revisions, the oldest first. A change replaces the list."""
 
     name, about = "settings", "settings"
+    file = "settings"
     kind = Revision
     backed_up = True
     most = MAX_NUMBER

@@ -1,10 +1,13 @@
 """How a capability is added to a node: a small one, on two nodes of a mesh, used over HTTP."""
 
+import asyncio
+import math
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from aiohttp import web
 
@@ -14,10 +17,13 @@ from node.api.route import Route, part
 from node.app import App
 from node.client.client import Client, ProblemError
 from node.problems import refuse
+from node.runtime.sharing import keep
+from node.security.commons import Commons
 from node.service import Host, Service
 from node.services import SERVICES
 from node.spec.effective import decode_spec
 from tests.node.running import local_config, ready, token_of
+from tests.node.transport.kit import until
 
 
 async def read_notes(request: web.Request) -> web.Response:
@@ -25,9 +31,29 @@ async def read_notes(request: web.Request) -> web.Response:
     return json_answer(await part(request, Notes).everywhere())
 
 
+class Author(msgspec.Struct, frozen=True):
+    """A node that keeps a note."""
+
+    key: bytes
+    kept_until: float = math.inf
+
+    def joined(self, _other: "Author") -> "Author":
+        return self
+
+    def check(self, _now: float) -> None:
+        pass
+
+
+class Authors(Commons[Author]):
+    name = about = file = "authors"
+    kind = Author
+    most = 10
+
+
 class Notes(Service):
     """Each node keeps a note. Any node shows the notes of all."""
 
+    commons = (Authors,)
     routes = (
         Route(
             method="GET",
@@ -57,8 +83,12 @@ class Notes(Service):
         if any(decode_spec(spec).name == "notes" for spec in specs):
             raise refuse(403, "reserved-name", "no task may be called notes")
 
+    async def run(self) -> None:
+        me = Author(self.host.config.node.name.encode())
+        await keep(self.host.membership, lambda enrollment: enrollment.share(self.host.shared(Authors), me))
+
     def warnings(self) -> Iterable[str]:
-        return ["notes are an example"]
+        return [f"notes are an example with {len(self.host.shared(Authors).all(0))} authors"]
 
 
 @pytest.fixture
@@ -87,5 +117,8 @@ async def test_a_service_of_ones_own(other: App) -> None:
         assert (await client.submit({**task, "name": "note"})).name == "note"
         with pytest.raises(ProblemError, match="no task may be called notes"):
             await client.replace("note", {**task, "name": "notes"})
-        assert "notes are an example" in "\n".join((await client.cluster()).warnings)
+        async with asyncio.timeout(60):
+            while "notes are an example with 2 authors" not in "\n".join((await client.cluster()).warnings):
+                await asyncio.sleep(0.05)
+        await until((other.config.node.data_dir / "authors").exists, "the authors are saved")
         assert "/v1/notes" in (await client.openapi())["paths"]

@@ -29,8 +29,6 @@ from node.runtime.settings import MeshSettings
 from node.runtime.storage import Storage
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import AccessTokens
-from node.security.alert_log import AlertLog
-from node.security.audit_heads import AuditHeads
 from node.security.commons import Commons, R
 from node.security.keyring import KeyRing
 from node.security.keys import new_cluster_key
@@ -140,9 +138,8 @@ async def host_of(
                 roots=roots,
                 secrets=secrets,
                 access=AccessTokens(),
-                audit_heads=AuditHeads(),
+                commons={kind: kind() for service in SERVICES for kind in service.commons},
                 rules=NetworkRules(),
-                alert_log=AlertLog(),
                 refused=lambda: 0,
                 notices=tuple,
                 plugins_of=cast(Any, None),  # a desk runs no plugins

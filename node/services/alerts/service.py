@@ -11,6 +11,7 @@ from structlog import get_logger
 from node.service import Host, Service
 from node.services.alerts import routes
 from node.services.alerts.lifecycle import limited
+from node.services.alerts.log import AlertLog
 from node.services.alerts.scan import Scan
 from node.services.alerts.settings import SETTINGS, WAIT
 from node.services.alerts.steward import AlertSteward
@@ -24,6 +25,7 @@ SHORTEST, LONGEST = 0.25, 5.0
 
 class Alerts(Service):
     routes = routes.ROUTES
+    commons = (AlertLog,)
     settings = SETTINGS
 
     def __init__(self, host: Host) -> None:

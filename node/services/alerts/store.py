@@ -10,8 +10,8 @@ import msgspec
 
 from node.client.alerts import Alert, AlertStatus, Delivery, Silence
 from node.runtime.sharing import keep
-from node.security.alert_log import AlertEntry
 from node.service import Host
+from node.services.alerts.log import AlertEntry, AlertLog
 from node.services.alerts.messages import summary
 from node.services.alerts.settings import RECEIVERS, RULES
 from node.services.alerts.symptoms import covers
@@ -42,12 +42,14 @@ class Table(Generic[T]):
         return None
 
     def all(self) -> dict[str, T]:
-        names = (entry.name for entry in self._host.alert_log.all(time.time()) if entry.kind == self._kind)
+        names = (
+            entry.name for entry in self._host.shared(AlertLog).all(time.time()) if entry.kind == self._kind
+        )
         return {name: value for name in names if (value := self.get(name)) is not None}
 
     async def put(self, values: Mapping[str, T | None], *, longer: float = 0) -> None:
         """None removes an entry. `longer`: further seconds to keep them. Raises Refused as `keep` does."""
-        now, log = time.time(), self._host.alert_log
+        now, log = time.time(), self._host.shared(AlertLog)
         entries = [
             AlertEntry(
                 kind=self._kind,
@@ -62,7 +64,7 @@ class Table(Generic[T]):
             await keep(self._host.membership, lambda enrollment: enrollment.share(log, *entries))
 
     def _entry(self, name: str) -> AlertEntry | None:
-        return self._host.alert_log.get(f"{self._kind} {name}".encode(errors="replace"))
+        return self._host.shared(AlertLog).get(f"{self._kind} {name}".encode(errors="replace"))
 
 
 class AlertStore:

@@ -2,7 +2,7 @@
 
 The entries are lines of JSON in the folder `audit` of the data directory. A file is named after the number of its first
 entry. A changed or removed entry breaks the chain behind it. A chain that was rewritten from there contradicts
-the heads that other members remember (`node.security.audit_heads`).
+the heads that other members remember (`node.services.audit.heads`).
 """
 
 import contextlib

@@ -11,10 +11,10 @@ from structlog import get_logger
 from node.clock import boottime
 from node.problems import Refused
 from node.runtime.sharing import keep
-from node.security.audit_heads import DAY, AuditHead
 from node.service import Host, Service
 from node.services.audit import routes
 from node.services.audit.chain import Chain
+from node.services.audit.heads import DAY, AuditHead, AuditHeads
 from node.services.audit.journal import Filter, Journal
 from node.services.audit.logs import AuditLogs
 
@@ -28,6 +28,7 @@ log = get_logger(__name__)
 
 class AuditService(Service):
     routes = routes.ROUTES
+    commons = (AuditHeads,)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
@@ -41,7 +42,7 @@ class AuditService(Service):
         return msgspec.to_builtins(await self._journal.last(msgspec.convert(arguments, Filter)))
 
     async def _verify(self, _: dict[str, Any]) -> tuple[int, str]:
-        return await self._journal.verify(self.host.audit_heads.of(self.host.core.me, time.time()))
+        return await self._journal.verify(self.host.shared(AuditHeads).of(self.host.core.me, time.time()))
 
     async def run(self) -> None:
         try:
@@ -59,7 +60,7 @@ class AuditService(Service):
 
     async def _share_head(self) -> None:
         """Tell all members of the last entry, so that nobody can make the log anew."""
-        chain, heads = self._journal.chain, self.host.audit_heads
+        chain, heads = self._journal.chain, self.host.shared(AuditHeads)
         if chain.number == self._shared:
             return
         self._shared, self._shared_at = chain.number, boottime()

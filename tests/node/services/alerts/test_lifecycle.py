@@ -10,8 +10,8 @@ from msgspec.structs import asdict, replace
 
 from node.causes import common_part
 from node.client.alerts import AlertExample, AlertGroup, AlertStatus, Delivery, Silence
-from node.security.alert_log import AlertEntry
 from node.services.alerts import lifecycle
+from node.services.alerts.log import AlertEntry
 from node.services.alerts.messages import summary
 from node.services.alerts.symptoms import Symptom, grouped, merged
 

@@ -1,6 +1,6 @@
 """What all members know about alerts: which are open, what was sent, and what people have silenced.
 
-The values are JSON that `node.services.alerts` reads. Of two copies of an entry the later one wins.
+The values are JSON that `store` reads. Of two copies of an entry the later one wins.
 """
 
 import msgspec
@@ -8,7 +8,6 @@ import msgspec
 from node.security.commons import Commons
 from node.security.roster import BadRoster
 
-ALERTS_FILE = "alerts"
 MAX_VALUE = 40_000
 """Bytes. An entry must fit into one message between members."""
 MAX_NUMBER = 1 << 53
@@ -39,5 +38,6 @@ class AlertEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 class AlertLog(Commons[AlertEntry]):
     name, about = "alerts", "alerts"
+    file = "alerts"
     kind = AlertEntry
     most = MAX_NUMBER

@@ -8,7 +8,6 @@ import msgspec
 from node.security.commons import Commons
 from node.security.roster import BadRoster
 
-HEADS_FILE = "audit.heads"
 DAY = 86_400
 KEPT_DAYS = 8
 MAX_NUMBER = 1 << 53
@@ -41,6 +40,7 @@ class AuditHead(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 class AuditHeads(Commons[AuditHead]):
     name, about = "audit", "heads of audit logs"
+    file = "audit.heads"
     kind = AuditHead
     most = MAX_NUMBER
 
