@@ -272,8 +272,6 @@ class Spread:
         self._missing: dict[NodeId, int] = {}  # rounds left
         self._asking: asyncio.TimerHandle | None = None
         self._offering: asyncio.TimerHandle | None = None
-        self.rejected = 0
-        """messages that no correct member sends"""
 
     def start(self) -> None:
         self._offer_again()
@@ -287,7 +285,6 @@ class Spread:
         try:
             answers, changed = self._exchange.receive(payload, sender, time.time())
         except BadRoster as error:
-            self.rejected += 1
             log.debug("roster message rejected", sender=sender, error=str(error))
             return
         for answer in answers:

@@ -176,7 +176,6 @@ class SwimDriver:
         self._unsubscribe = self._roster.subscribe(self._roster_changed)
         self._roster.join([self._own])
         self._apply_verdicts(self._roster.view.entries)
-        self._plane.on_refused = self._turned_away
         self._plane.start(self._received)
         self._join.start(
             JoinHooks(
@@ -186,7 +185,7 @@ class SwimDriver:
                 save=self._save_records,
             )
         )
-        self._identity.ring.on_change = self._key_changed
+        self._identity.ring.subscribe(self._key_changed)
         self._spread.start()
         self._tick()
 
@@ -257,7 +256,9 @@ class SwimDriver:
 
     def _open(self, context: SyncContext, settings: Settings, opening: contextlib.ExitStack) -> None:
         mine = self._identity
-        self._plane = Plane(context, bind=settings.bind, keys=mine.keys, roster=self._roster)
+        self._plane = Plane(
+            context, bind=settings.bind, keys=mine.keys, roster=self._roster, on_refused=self._turned_away
+        )
         opening.callback(self._plane.close)
         join_bind = shifted(settings.bind, JOIN_OFFSET)
         records = JoinRecords(mine.ring, mine.roster, mine.join_tokens)

@@ -25,13 +25,17 @@ needs two years to get there.
 
 
 class KeyRing:
-    """`data_dir`: where `save` writes the key. `on_change`: called with each new key."""
+    """`data_dir`: where `save` writes the key."""
 
     def __init__(self, key: ClusterKey, data_dir: Path | None = None) -> None:
         self.current = key
         self._data_dir = data_dir
         self._leapt = float("-inf")
-        self.on_change: Callable[[ClusterKey], None] = lambda _: None
+        self._listeners: list[Callable[[ClusterKey], None]] = []
+
+    def subscribe(self, listener: Callable[[ClusterKey], None]) -> None:
+        """Call the listener with each new key."""
+        self._listeners.append(listener)
 
     def rotate(self) -> ClusterKey:
         """Make the next generation and switch to it."""
@@ -72,4 +76,5 @@ class KeyRing:
 
     def _replace(self, key: ClusterKey) -> None:
         self.current = key
-        self.on_change(key)
+        for listener in self._listeners:
+            listener(key)

@@ -76,14 +76,13 @@ class Transport(Protocol):
 
 
 class Inlet:
-    """Reads messages of one payload frame. Drops all others and counts them in `malformed`."""
+    """Reads messages of one payload frame. Drops all others."""
 
     def __init__(self, socket: SyncSocket, deliver: Deliver) -> None:
         self._socket = socket
         self._deliver = deliver
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pending: asyncio.Handle | None = None
-        self.malformed = 0
 
     def start(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -140,6 +139,5 @@ class Inlet:
         return True
 
     def _skip(self) -> None:
-        self.malformed += 1
         while self._socket.getsockopt(zmq.RCVMORE):
             self._socket.recv(zmq.NOBLOCK)

@@ -123,6 +123,7 @@ class Plane:
         domain: str = MESH_DOMAIN,
         max_message: int = CONTROL_MESSAGE,
         hwm: int = CONTROL_HWM,
+        on_refused: Callable[[NodeId], None] = lambda _: None,
     ) -> None:
         limits = Limits(max_message, hwm)
         self._roster = roster
@@ -138,7 +139,7 @@ class Plane:
         self._refusals: Backoff[NodeId] = Backoff(first=0.1, limit=5.0, rng=random.Random())
         self._inlet = Inlet(self._receiver, self._deliver)
         self._on_message: OnMessage | None = None
-        self.on_refused: Callable[[NodeId], None] | None = None
+        self._on_refused = on_refused
         """called when a peer has refused this node's key, which is not on the peer's roster (yet)"""
         self.unlisted = 0
         """messages dropped because their sender is no longer on the roster"""
@@ -210,8 +211,7 @@ class Plane:
     def _refused(self, node: NodeId) -> None:
         self.disconnect(node)
         self._refusals.failed(node, time.monotonic())
-        if self.on_refused is not None:
-            self.on_refused(node)
+        self._on_refused(node)
 
     def _dial(self, to: NodeId, address: str) -> _Link | None:
         """Connect to a node. Returns None if it refused too recently, or if `address`, which comes

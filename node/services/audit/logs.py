@@ -29,7 +29,6 @@ class AuditLogs:
             for node, answer in answers
             if not isinstance(answer, str)
             for entry in msgspec.convert(answer, list[AuditEntry])
-            if wanted.matches(entry)  # an older version does not know all filters
         ]
         found.sort(key=lambda entry: entry.at)
         return Audit(entries=found[-wanted.limit :], missing=missing)

@@ -18,6 +18,10 @@ def metrics_of(host: Host) -> Iterator[Metric]:
         yield Metric("collect_members", "gauge", "Nodes of the mesh by state.", members[state], labels)
     for name, (about, value) in _gauges(host).items():
         yield Metric(name, "gauge", about, value)
+    about = "Writes of other nodes that were refused as damaged."
+    yield Metric("collect_replication_rejected_writes_total", "counter", about, host.core.replicator.rejected)
+    about = "Times that a part of the task list was compacted."
+    yield Metric("collect_compactions_total", "counter", about, host.driver.compactor.compactions)
     for plugin, counts in host.plugin_counts().items():
         for event, count in counts.items():
             labels = {"plugin": plugin, "event": event}

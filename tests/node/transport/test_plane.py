@@ -32,8 +32,11 @@ class Node:
     ) -> None:
         self.keys, self.roster = keys, roster
         self.inbox: list[tuple[NodeId, bytes]] = []
+        self.refusals: list[NodeId] = []
         self.context = stack.enter_context(gated(roster))
-        self.plane = Plane(self.context, bind=bind, keys=keys, roster=roster, hwm=10)
+        self.plane = Plane(
+            self.context, bind=bind, keys=keys, roster=roster, hwm=10, on_refused=self.refusals.append
+        )
         stack.callback(self.plane.close)
         self.plane.start(lambda sender, payload: self.inbox.append((sender, payload)))
 
@@ -292,11 +295,9 @@ async def test_a_refused_node_gets_through_once_it_is_listed(stack: contextlib.E
     one, other = new_keys(), new_keys()
     node = Node(stack, one, listing(one))
     newcomer = Node(stack, other, listing(one, other))
-    refusals: list[NodeId] = []
-    newcomer.plane.on_refused = refusals.append
     newcomer.send(node, b"early")
-    await until(lambda: newcomer.send(node, b"early") is False and refusals)
-    assert refusals[0] == one.id
+    await until(lambda: newcomer.send(node, b"early") is False and newcomer.refusals)
+    assert newcomer.refusals[0] == one.id
     node.roster.join([Entry(public_key=other.pair.public)])
     await until(lambda: newcomer.send(node, b"late") and node.inbox)
     assert node.inbox[0] == (other.id, b"late")
