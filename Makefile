@@ -19,7 +19,7 @@ FUZZ_UPDATES ?= 1000000
 export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: help demo test servers check docs sim sim-day sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page bench-tenants pictures fmt lock audit dist deploy-test
-.PHONY: connectors outages bench-crawl bench-rates bench-concurrency
+.PHONY: connectors outages bench-large bench-crawl bench-rates bench-concurrency
 
 help:
 	@echo "make demo   start three nodes here, collect real input through them, kill one, compare the result"
@@ -29,6 +29,7 @@ help:
 	@echo "make docs   write the generated parts of docs/ from the code"
 	@echo "make pictures  take the pictures of the web page for docs/"
 	@echo "make bench-page  how soon the web page is ready with a million tasks"
+	@echo "make bench-large  ONLY=slices: 20,000 files, 10,000 slices, 100,000 shards on three nodes; one is killed"
 	@echo "make bench-rates  what a target sees of nodes that share its rate, under faults"
 	@echo "make bench-concurrency  adaptive against fixed concurrency, at a target whose capacity changes"
 	@echo "make sim    SEEDS=300 SEED=1 SECONDS=600 NODES=0 (0: 5 to 7): the simulator over the code that ships"
@@ -91,6 +92,9 @@ bench-rates: $(VENV)/ready
 bench-concurrency: $(VENV)/ready
 	$(BIN)/python -m tests.bench.concurrency workers
 	$(BIN)/python -m tests.bench.concurrency speed
+
+bench-large: $(VENV)/ready
+	$(BIN)/python -m tests.bench.large_runs $(if $(ONLY),--only $(ONLY))
 
 bench-page: $(VENV)/ready
 	$(BIN)/python -m tests.page.bench

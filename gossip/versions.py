@@ -23,13 +23,13 @@ Rules for changing a format that is sent or stored:
 7.  Rules 1 and 3 also hold on disk. Any other change raises `node.files.FORMAT` or the version in the file's
     header. An older program then refuses the file, says why and changes nothing.
 
-Protocol 1 is the first release.
+Protocol 1 is the first release. Protocol 2 brought facts in pieces (`state.pieces`).
 """
 
 from collections.abc import Iterable
 from typing import Protocol
 
-PROTOCOL = 1
+PROTOCOL = 2
 OLDEST = 1
 
 

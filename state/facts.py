@@ -8,6 +8,7 @@ MessagePack array of the struct named beside the key. New fields are added at th
     w|batch|n|writer                  Wish          what a user asked of tasks of the batch (immutable)
     r|batch|index|run|writer          RunFact       a run as this steward saw it
     p|batch|index|run|writer          Plan          the shards of a run (immutable)
+    z|batch|index|run|writer|hash|n   Piece         of a large Plan (immutable)
     q|batch|index|run|writer          Progress      the running shards as this steward saw them
     d|batch|index|run|writer|n        Finished      shards that ended (immutable)
     l|batch|index|run|writer|n        Letters       dead letters (immutable)
@@ -289,6 +290,13 @@ class Cleared(Fact, frozen=True, array_like=True):
     erased: bool = False
 
 
+class Piece(Fact, frozen=True, array_like=True):
+    """One of `count` pieces of another fact; see `state.pieces`."""
+
+    count: Whole
+    data: bytes
+
+
 class StewardClaim(Fact, frozen=True, array_like=True):
     """This writer has been the slot's steward since `epoch`. The largest (epoch, node, boot) wins."""
 
@@ -301,12 +309,14 @@ KINDS: dict[str, type[Fact]] = {
     "w": Wish,
     "r": RunFact,
     "p": Plan,
+    "z": Piece,
     "q": Progress,
     "d": Finished,
     "l": Letters,
     "x": Cleared,
     "e": StewardClaim,
 }
+_WRITER_AT = dict.fromkeys(KINDS, 4) | {"b": 3, "o": 2, "w": 3, "e": 1}
 
 _encoder = msgspec.msgpack.Encoder()
 _decoders = {kind: msgspec.msgpack.Decoder(fact) for kind, fact in KINDS.items()}
@@ -343,5 +353,5 @@ def key_of(kind: str, *parts: object) -> str:
 def author_in(key: str) -> Writer | None:
     """The writer in a key. None if the key has none."""
     parts = key.split("|")
-    at = {"b": 3, "o": 2, "w": 3, "r": 4, "p": 4, "q": 4, "d": 4, "l": 4, "x": 4, "e": 1}.get(parts[0])
+    at = _WRITER_AT.get(parts[0])
     return Writer(parts[at]) if at is not None and len(parts) > at else None

@@ -4,7 +4,7 @@ import msgspec
 
 from sharding.ownership import NO_TOKEN, Token
 from state import facts
-from state.entries import Batch, Outcome
+from state.entries import Batch, Outcome, TaskFacts
 from state.envelope import SegmentId, Writer, writer_boot, writer_node
 from state.facts import (
     MAX_INDEX,
@@ -14,6 +14,7 @@ from state.facts import (
     Letters,
     Outcomes,
     Part,
+    Piece,
     Plan,
     Progress,
     RunFact,
@@ -21,6 +22,7 @@ from state.facts import (
     Wish,
 )
 from state.merge import better_end
+from state.pieces import assembled
 
 UNREADABLE = (msgspec.DecodeError, ValueError, IndexError, OverflowError, RecursionError)
 """Errors that a malformed key or value can raise. No correct node writes such a fact, and it is skipped."""
@@ -41,6 +43,8 @@ class Index:
     def __init__(self) -> None:
         self.batches: dict[str, Batch] = {}
         self.claim: Token = NO_TOKEN
+        self.pieces: dict[str, dict[int, bytes]] = {}
+        """Those that wait for the rest of their fact."""
 
     def add(self, segment: SegmentId, key: str, fact: facts.Fact) -> None:
         parts = key.split("|")
@@ -88,12 +92,17 @@ class Index:
         index = int(parts[2])
         if not 0 <= index <= MAX_INDEX:
             raise ValueError(f"task {index}; the last one may be {MAX_INDEX}")
-        author = Writer(parts[4])
-        run = batch.task(index).run(parts[3])
+        self._of_run(batch.task(index), parts, fact)
+
+    def _of_run(self, task: TaskFacts, parts: list[str], fact: facts.Fact) -> None:
+        author, run = Writer(parts[4]), task.run(parts[3])
         if isinstance(fact, RunFact):
             run.facts[author] = fact
         elif isinstance(fact, Plan):
             run.plans[author] = fact
+        elif isinstance(fact, Piece):
+            if plan := assembled(self.pieces, "|".join(parts), fact, Plan):
+                run.plans[author] = plan
         elif isinstance(fact, Progress):
             run.live[author] = fact
         elif isinstance(fact, Finished):
@@ -106,7 +115,7 @@ class Index:
                 if known_letter is None or _letter_order(known_letter) < _letter_order(letter):
                     run.letters[letter.id] = letter
         elif isinstance(fact, Cleared) and fact.erased:
-            batch.task(index).erased |= set(fact.ids)
+            task.erased |= set(fact.ids)
         elif isinstance(fact, Cleared):
             run.cleared.update(fact.ids)
 

@@ -13,7 +13,7 @@ import xxhash
 
 from sharding.ownership import Token
 from state import facts as model
-from state.document import Document, Item, Malformed, Shape, inspect
+from state.document import MAX_KEYS, Document, Item, Malformed, Shape, inspect
 from state.entries import Batch
 from state.envelope import VERSION, BadEnvelope, Envelope, SegmentId, Writer
 from state.erased import without_erased
@@ -27,6 +27,8 @@ SEAL_BYTES = 1 << 20
 SEAL_TASKS = 10_000
 CHUNK_BYTES = 256 << 10
 """Writes are split into envelopes of this size, far below the limit of 1 MiB."""
+_KEY_BYTES = CHUNK_BYTES // MAX_KEYS
+"""Counted for each fact, so that no envelope has too many."""
 
 Change = tuple[str, object]
 """A key that changed, and its decoded fact."""
@@ -114,7 +116,7 @@ class Ledger:
         produced = [
             self._commit(author, segment, dict(portion))
             for segment, content in written.items()
-            for portion in in_portions(content, lambda item: len(item[1]), CHUNK_BYTES)
+            for portion in in_portions(content, lambda item: len(item[1]) + _KEY_BYTES, CHUNK_BYTES)
         ]
         self._late.update((key, self.heads[author]) for key, _ in changes if key[0] == "b")
         return produced, changes
@@ -286,6 +288,8 @@ class Ledger:
         place = self._places.pop(key, None)
         if place is not None:
             self._entries.pop((place.client, place.clock), None)
+        elif self._index.pieces:
+            self._index.pieces.pop(key.rpartition("|")[0], None)
 
     def _as_kept(self, key: str, value: bytes) -> Kept:
         place = self._places.get(key)

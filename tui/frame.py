@@ -109,7 +109,7 @@ def _task(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[Renderabl
     yield _task_facts(task, snapshot)
     rows = view.shards(snapshot)
     cursor = min(looking.cursor, max(0, len(rows) - 1))
-    yield shards(rows, height=max(1, room - 8 - FRAME), cursor=cursor)
+    yield shards(rows, task.run.shards if task.run else {}, height=max(1, room - 8 - FRAME), cursor=cursor)
 
 
 def _task_facts(task: Task, snapshot: Snapshot) -> Panel:

@@ -9,7 +9,7 @@ Tasks with their progress, and the shards of one.
 The last events, the help, and the bottom line.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from rich.console import Console, ConsoleOptions, Group, JustifyMethod, RenderableType, RenderResult
 from rich.panel import Panel
@@ -149,10 +149,12 @@ def _task(row: TaskRow, marks: frozenset[str]) -> list[RenderableType]:
     return [name, state(row.state), *facts, plain(row.steward), plain(row.note)]
 
 
-def shards(rows: Sequence[ShardRow], *, height: int, cursor: int) -> Listing:
+def shards(rows: Sequence[ShardRow], states: Mapping[str, int], *, height: int, cursor: int) -> Listing:
+    """`states`: of all shards. The rows may be only the first."""
     columns = ("shard", "state", "node", "attempt", "from .. to", "position", "records", "")
     shown = [(at, _shard(rows[at])) for at in window(len(rows), cursor, height)]
-    return Listing(columns, shown, cursor=cursor, title=f"shards  {counts(row.state for row in rows)}")
+    title = "  ".join(["shards", *(f"{count:,} {name}" for name, count in states.items())])
+    return Listing(columns, shown, cursor=cursor, title=title)
 
 
 def _shard(row: ShardRow) -> list[RenderableType]:

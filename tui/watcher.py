@@ -95,7 +95,7 @@ class Watcher:
         if looking.place == "task":
             return {
                 "task": await self.client.task(looking.ref),
-                "shards": tuple(await self.client.shards(looking.ref)),
+                "shards": tuple(await self.client.first_shards(looking.ref)),
             }
         tasks, unsorted = await self._tasks(looking, cluster, rows)
         return {"tasks": tuple(tasks), "unsorted": unsorted, "task": None}

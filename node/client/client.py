@@ -48,6 +48,8 @@ from node.schema import (
 
 __all__ = ["Client", "Event", "ProblemError", "Unreachable"]
 
+SHARDS_A_PAGE = 1000
+
 
 class Client(Connection):
     """A session with the mesh. Use it as an async context manager."""
@@ -134,8 +136,22 @@ class Client(Connection):
         return await self.request("GET", _path(ref, "runs"), list[Run], query={"tenant": tenant})
 
     async def shards(self, ref: str, *, tenant: str | None = None, run: str | None = None) -> list[Shard]:
-        query: Filter = {"tenant": tenant, "run": run}
-        return await self.request("GET", _path(ref, "shards"), list[Shard], query=query)
+        """All shards of a run, page by page."""
+        found: list[Shard] = []
+        while True:
+            query: Filter = {
+                "tenant": tenant,
+                "run": found[0].run if found else run,
+                "offset": len(found) or None,
+            }
+            page = await self.request("GET", _path(ref, "shards"), list[Shard], query=query)
+            found += page
+            if len(page) != SHARDS_A_PAGE:
+                return found
+
+    async def first_shards(self, ref: str) -> list[Shard]:
+        """One page of the last run's shards, the unfinished ones first."""
+        return await self.request("GET", _path(ref, "shards"), list[Shard], query={"by_state": "true"})
 
     async def coverage(self, ref: str, *, tenant: str | None = None) -> Coverage:
         return await self.request("GET", _path(ref, "coverage"), Coverage, query={"tenant": tenant})

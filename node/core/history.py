@@ -17,7 +17,7 @@ from node.spec.effective import check, effective
 from sharding.ids import TaskId
 from sharding.ownership import NO_TOKEN
 from state import facts as model
-from state import merge
+from state import merge, pieces
 from state.entries import RunFacts
 from state.envelope import Writer
 from state.facts import Fact, Finished, Part, Progress
@@ -96,9 +96,11 @@ class History:
                 yield from self._run(run, index, name, writer)
 
     def _run(self, run: RunFacts, *place: object) -> Iterator[FactOf]:
-        for kind, fact in (("r", merge.run_fact(run.facts)), ("p", merge.plan_of(run))):
-            if fact is not None:
-                yield self._fact(_without_token(fact), kind, *place)
+        if known := merge.run_fact(run.facts):
+            yield self._fact(_without_token(known), "r", *place)
+        if plan := merge.plan_of(run):
+            for key, fact in pieces.of_plan(_without_token(plan), self.id.batch, *place):
+                yield self.id.batch, key, fact
         if running := merge.live_shards(run):
             yield self._fact(
                 Progress({key: _without_token(live) for key, live in running.items()}), "q", *place

@@ -6,8 +6,6 @@ in the ledger. `wall_ms` is the time of the answer.
 
 import datetime as dt
 import functools
-from collections.abc import Mapping
-from typing import Any
 
 import msgspec
 
@@ -17,6 +15,7 @@ from node.core.machine import Core
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import covered_by, cursor_of
 from node.core.scheduling.task import LiveTask
+from node.core.shard_view import ShardReader
 from node.schema import Band, Coverage, DeadLetterItem, ErrorEntry, Forecast, Records, Run, Shard, Task
 from node.spec.effective import Effective, effective
 from plugins import ordering
@@ -24,11 +23,11 @@ from sharding.ids import TaskId
 from state import coverage as ranges
 from state import merge
 from state.entries import Batch, RunFacts, TaskFacts
-from state.facts import FIRST_RUN, STAGES, Ended, Live, PlannedShard, Totals
+from state.facts import FIRST_RUN, STAGES, Ended, Live, Totals
 from state.ledger import Ledger
 from state.merge import Desired, Request
 
-NO_FACTS = TaskFacts()
+NO_FACTS, NO_RUN = TaskFacts(), RunFacts()
 
 
 def records_of(totals: Totals) -> Records:
@@ -102,7 +101,7 @@ class TaskReader:
             return None
         failing = [
             s
-            for s in (*run.shards.values(), run.step)
+            for s in (*run.shards.begun(), run.step)
             if s.error and s.state in ("pending", "leased", "running")
         ]
         if failing:
@@ -112,34 +111,40 @@ class TaskReader:
 
     def _last_reason(self) -> str | None:
         state, reason = self._last()
-        return f"last run {state}" + (f": {reason}" if reason else "") if self._ended_runs() else None
+        return f"last run {state}" + (f": {reason}" if reason else "") if self._last_end() else None
 
     def _last(self) -> tuple[str, str | None]:
-        ended = self._ended_runs()
+        ended = self._last_end()
         if self.desired.cancelled_at >= 0 and self.effective.spec.schedule is not None:
             return "cancelled", None
-        if ended and not (self.desired.cancelled_at >= 0 and ended[-1].state == "failed"):
-            return ended[-1].state, ended[-1].error
+        if ended and not (self.desired.cancelled_at >= 0 and ended[0] == "failed"):
+            return ended
         return "cancelled", "cancelled before it ran" if not ended else None
 
     def last_run_state(self) -> str | None:
         """How the last run ended; None if none has."""
-        ended = self._ended_runs()
-        return ended[-1].state if ended else None
+        ended = self._last_end()
+        return ended[0] if ended else None
 
-    def _ended_runs(self) -> list[Run]:
-        return [run for run in self.runs() if run.state in merge.TERMINAL]
+    def _last_end(self) -> tuple[str, str | None] | None:
+        return next(filter(None, map(self._end, reversed(self._names()))), None)
+
+    def _end(self, name: str) -> tuple[str, str | None] | None:
+        """State and error of a run; None if it has not ended."""
+        if name == FIRST_RUN and (outcome := self.entry.outcome(self.id.place)):
+            return outcome.group.state, None
+        known = merge.run_fact(self.facts.runs.get(name, NO_RUN).facts)
+        return (known.state, known.error or None) if known and known.state in merge.TERMINAL else None
 
     # ---- runs
 
     def runs(self) -> list[Run]:
-        """All runs, oldest first."""
-        found = [self._first_packed()] if self.id.place in self.entry.done else []
-        names = set(self.facts.runs)
-        if self.live_run is not None:
-            names.add(self.live_run.name)
-        found += [self._run(name) for name in names if not (found and name == FIRST_RUN)]
-        return sorted(found, key=lambda run: run.id)
+        """The runs that are kept, oldest first."""
+        return [self._run(name) for name in self._names()]
+
+    def _names(self) -> list[str]:
+        names = {*self.facts.runs, *[FIRST_RUN] * (self.id.place in self.entry.done)}
+        return sorted(names if self.live_run is None else {*names, self.live_run.name})
 
     def _first_packed(self) -> Run:
         outcome = self.entry.outcome(self.id.place)
@@ -159,17 +164,11 @@ class TaskReader:
         )
 
     def _run(self, name: str) -> Run:
-        facts = self.facts.runs.get(name) or RunFacts()
-        live = self.live_run if self.live_run is not None and self.live_run.name == name else None
-        known = merge.run_fact(facts.facts)
-        shards = self._shard_states(name)
-        states: dict[str, int] = {}
-        for state, *_ in shards.values():
-            states[state] = states.get(state, 0) + 1
-        totals = live.totals() if live is not None else merge.totals(facts)
+        if name == FIRST_RUN and self.id.place in self.entry.done:
+            return self._first_packed()
+        shards = self._shards(name)
+        live, known, totals = shards.live, shards.fact, shards.totals()
         ended = known is not None and known.state in merge.TERMINAL
-        if known is not None and ended:
-            totals = known.totals if known.published else _larger(totals, known.totals)
         state = (
             known.state
             if known is not None and ended
@@ -178,8 +177,7 @@ class TaskReader:
             else "pending"
         )
         started_ms = live.started_ms if live is not None else known.started_ms if known is not None else 0
-        reached = {shard.key: shard.reached for shard in live.shards.values()} if live is not None else {}
-        progress = 1.0 if state in ("succeeded", "partial") else share_done(shards, reached)
+        progress = 1.0 if state in ("succeeded", "partial") else shards.progress()
         if known is not None and ended:
             seconds = (known.finished_ms - started_ms) / 1000
             rate = totals.read / seconds if seconds > 0 and totals.read else None
@@ -191,7 +189,7 @@ class TaskReader:
             scheduled_at=instant(known.scheduled_ms if known is not None else started_ms),
             started_at=instant(started_ms) if started_ms else None,
             finished_at=instant(known.finished_ms) if known is not None and ended else None,
-            shards=states,
+            shards=shards.states(),
             records=records_of(totals),
             bytes=totals.bytes,
             progress=progress,
@@ -205,32 +203,16 @@ class TaskReader:
             else None,
         )
 
-    def _shard_states(self, name: str) -> dict[str, tuple[str, PlannedShard, Live | Ended | None]]:
-        """Shard key -> (state, plan, last known progress)."""
-        facts = self.facts.runs.get(name) or RunFacts()
+    def _shards(self, name: str) -> ShardReader:
         live = self.live_run if self.live_run is not None and self.live_run.name == name else None
-        if live is not None:
-            return {s.key: (s.state, s.plan, s.live(live.token)) for s in live.shards.values()}
-        plan, running = merge.plan_of(facts), merge.live_shards(facts)
-        plans = {shard.key: shard for shard in plan.shards} if plan is not None else {}
-        for key in (*running, *facts.ended):
-            if key not in ("plan", "publish"):
-                plans.setdefault(key, PlannedShard(key))
-        over = (known := merge.run_fact(facts.facts)) is not None and known.state in merge.TERMINAL
-        result: dict[str, tuple[str, PlannedShard, Live | Ended | None]] = {}
-        for key, shard in plans.items():
-            known_shard = facts.ended.get(key) or running.get(key)
-            state = known_shard.state if known_shard is not None else "pending"
-            if over and state in ("pending", "leased", "running"):
-                state = "cancelled" if known is not None and known.state == "cancelled" else "failed"
-            result[key] = (state, shard, known_shard)
-        return result
+        return ShardReader(self.facts.runs.get(name, NO_RUN), live)
+
+    def _current(self) -> str | None:
+        names = self._names()
+        return next((name for name in reversed(names) if not self._end(name)), names[-1]) if names else None
 
     def current_run(self) -> Run | None:
-        runs = self.runs()
-        return next(
-            (run for run in reversed(runs) if run.state not in merge.TERMINAL), runs[-1] if runs else None
-        )
+        return None if (name := self._current()) is None else self._run(name)
 
     def with_anomalies(self, run: Run) -> Run:
         if self.facts.runs and (past := self.work.past.recent.get(run.id)):
@@ -302,9 +284,9 @@ class TaskReader:
             return None
         return instant(self.work.next_run_ms(self.wall_ms))
 
-    def shards(self, name: str | None) -> list[Shard]:
-        """The shards of a run in the order of its plan; of the current run if `name` is None."""
-        run = name or (current.id if (current := self.current_run()) is not None else None)
+    def shards(self, name: str | None, page: slice, *, by_state: bool = False) -> list[Shard]:
+        """Some shards of a run; of the current run if `name` is None. See `ShardReader.page`."""
+        run = name or self._current()
         if run is None:
             return []
         if run == FIRST_RUN and self.id.place in self.entry.done:
@@ -312,14 +294,14 @@ class TaskReader:
             return [
                 Shard(id="0", run=run, state=packed.state, node=None, token=None, attempt=1, from_=None, to=None,
                       position=None, records=packed.records, error=None)
-            ]  # fmt: skip
+            ][page]  # fmt: skip
         found = []
-        for key, (state, plan, known) in self._shard_states(run).items():
+        for state, plan, known in self._shards(run).page(page, by_state=by_state):
             totals = known.totals if known is not None else Totals()
             low, high = plan.covers if plan.covers is not None else (plan.start, plan.end)
             found.append(
                 Shard(
-                    id=key,
+                    id=plan.key,
                     run=run,
                     state=state,
                     node=(known.node or None) if known is not None else None,
@@ -366,9 +348,8 @@ class TaskReader:
         entries = []
         run = self.current_run()
         if run is not None:
-            for key, (state, _, known) in self._shard_states(run.id).items():
-                if known is not None and known.error and state != "succeeded":
-                    entries.append(self._error(run.id, key, known, "shard"))
+            for key, known in self._shards(run.id).errors():
+                entries.append(self._error(run.id, key, known, "shard"))
             live = self.live_run
             if live is not None and live.step.error:
                 entries.append(self._error(run.id, "", live.step.live(live.token), live.step.key))
@@ -413,10 +394,6 @@ class TaskReader:
         ]  # fmt: skip
 
 
-def _larger(first: Totals, second: Totals) -> Totals:
-    return max(first, second, key=lambda totals: (totals.written, totals.read))
-
-
 def _run_ms(run: Run | None) -> int:
     text = (run.finished_at or run.started_at) if run is not None else None
     return int(dt.datetime.fromisoformat(text).timestamp() * 1000) if text else 0
@@ -428,29 +405,6 @@ def instant(ms: int) -> str:
     return (
         dt.datetime.fromtimestamp(ms / 1000, dt.UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     )
-
-
-def share_done(
-    shards: Mapping[str, tuple[str, PlannedShard, Live | Ended | None]], reached: Mapping[str, Any]
-) -> float | None:
-    """The part of the run's work that is done, by the weight of its shards; None before the run is planned.
-
-    `reached`: how far each shard has been read, if that is known. Otherwise its last committed position counts.
-    """
-    done = total = 0.0
-    for key, (state, plan, known) in shards.items():
-        total += plan.weight
-        at = reached.get(key) or (known.position if known is not None else None)
-        done += plan.weight * (1.0 if state == "succeeded" else _within(plan, at))
-    return round(min(1.0, done / total), 4) if total else None
-
-
-def _within(plan: PlannedShard, at: Any) -> float:
-    """The part of one shard that lies before the position `at`; 0 if its positions are no numbers."""
-    start = plan.start or 0
-    if not all(isinstance(number, int | float) for number in (start, plan.end, at)) or plan.end <= start:
-        return 0.0
-    return float(max(0.0, min(1.0, (at - start) / (plan.end - start))))
 
 
 def time_left(progress: float | None, read: int, rate: float | None) -> float | None:

@@ -36,6 +36,9 @@ GRACE = 10.0
 """Seconds that a job past its time limit gets to commit before it is cancelled."""
 UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
 """What the encoding of a report raises if a plugin has put something strange into it."""
+MOST_SHARDS = 120_000
+LARGEST_PLAN = 24 << 20
+"""Bytes. Plan and history of a larger run would not fit into a message between nodes."""
 _CODES = {errno.ENOSPC: "disk-full", errno.EDQUOT: "disk-full", errno.EMFILE: "files", errno.ENFILE: "files"}
 _SHARD_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
@@ -268,6 +271,12 @@ def refusal(job: Job, error: BaseException, secrets: Sequence[str] = ()) -> Repo
 
 
 def _check(plans: Sequence[ShardPlan]) -> None:
+    if len(plans) > MOST_SHARDS or len(msgspec.msgpack.encode(plans, enc_hook=repr)) > LARGEST_PLAN:
+        raise Permanent(
+            f"the plan of {len(plans):,} shards is too large: at most {MOST_SHARDS:,} shards and "
+            f"{LARGEST_PLAN >> 20} MiB; lower limits.shards, choose a larger step, or divide the source among tasks",
+            code="plan",
+        )
     keys = [plan.key for plan in plans]
     wrong = next((key for key in keys if not _SHARD_KEY.fullmatch(key)), None)
     if wrong is not None:

@@ -31,6 +31,8 @@ INTERVAL = 1.0
 """Seconds between two rounds."""
 AT_ONCE = 64
 """Slots compacted in one round; the loop takes turns between them."""
+LARGE_ROW = 64 << 10
+"""Bytes from which an archived batch stays decoded for a while."""
 EXPIRE_EVERY = 600.0
 UNKNOWN_SECONDS = 600.0
 """How long facts of an unknown batch are kept. The part that names its tasks may still be on its way."""
@@ -76,6 +78,8 @@ class Compactor:
         """Slots that were compacted before all their batches had settled, and when to compact them again"""
         self._unknown: dict[tuple[int, str], float] = {}
         self._next_expiry = 0.0
+        self._large: tuple[tuple[int, bytes], Ledger] | None = None
+        """The large row that was read last. A client reads its shards page by page."""
 
     # ---- life
 
@@ -120,6 +124,7 @@ class Compactor:
         self.store()
         if now >= self._next_expiry:
             self._next_expiry = now + EXPIRE_EVERY
+            self._large = None
             self._expire()
 
     def _note(self, slot: int, _changes: list[Change], _author: Writer) -> None:
@@ -228,7 +233,11 @@ class Compactor:
         """An archived batch as a ledger of its own, for reading. Raises Refused if it is damaged."""
         try:
             row = self.find(slot, batch)
-            return None if row is None else opened(slot, row)
+            if row is None or len(row.data) < LARGE_ROW:
+                return None if row is None else opened(slot, row)
+            if self._large is None or self._large[0] != (slot, row.data):
+                self._large = (slot, row.data), opened(slot, row)
+            return self._large[1]
         except Rotten:
             raise damaged(self.batches.archive.path, batch) from None
 

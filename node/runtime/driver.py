@@ -231,6 +231,8 @@ class CoreDriver:
         try:
             return self._send(to, encoded or messages.encode(message, packed=self._deflates(to)))
         except TooLarge as error:
+            if encoded is None:  # the plan of a very large run fits when it is compressed
+                return self.send(to, message, messages.encode(message, packed=True))
             log.error("a message is too large to send", to=to, kind=type(message).__name__, error=str(error))
             return False
 

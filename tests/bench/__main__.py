@@ -27,9 +27,9 @@ def counted() -> Iterator[Figure]:
         found = asyncio.run(counts.of_tasks(nodes=nodes, batch=batch, requests=requests))
         yield from ((f"{load}: {name}", value, "") for name, value in found.items() if value)
     for what, measure, few, many in (
-        ("shard", counts.of_shards, 1000, 20_000),
+        ("shard", counts.of_shards, 1000, 100_000),
         ("file", counts.of_files, 1000, 20_000),
-        ("slice", counts.of_slices, 250, 1000),
+        ("slice", counts.of_slices, 1000, 10_000),
     ):
         small, large = measure(few), measure(many)
         yield f"calls a {what}, {many:,} over {few:,}", large / small, f"{large:,.0f} and {small:,.0f}"

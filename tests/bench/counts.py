@@ -112,14 +112,17 @@ async def of_tasks(*, nodes: int, batch: int, requests: int) -> dict[str, float]
 
 
 def of_shards(count: int) -> float:
-    """Calls of the core for each shard of a run with so many shards."""
+    """Calls of the core for each shard of a run with so many shards, while time passes and a client watches."""
     desk = Desk()
     desk.join()
     (task,) = desk.submit(spec("many"))
     with cProfile.Profile() as profile:
         desk.plan(desk.one("plan", task), *(f"{number:06}" for number in range(count)))
-        for _ in range(count):
+        for number in range(count):
             desk.end(next(iter(desk.jobs.values())), written=1)
+            if number % 50 == 0:
+                desk.step()
+                desk.reader(task).task()
     return _calls(profile) / count
 
 

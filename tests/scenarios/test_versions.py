@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from gossip.versions import PROTOCOL
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, Node, cluster, finished, look, submit, until, written
 from tests.scenarios.test_disk import SEED
@@ -40,7 +41,9 @@ async def test_a_rolling_upgrade_and_back_under_a_collection(tmp_path: Path, lat
             await mesh.ready()
             if part < len(steps):
                 await until(
-                    partial(warned, first, "the mesh speaks 1 until all are upgraded"), "a warning", 30
+                    partial(warned, first, f"the mesh speaks {PROTOCOL} until all are upgraded"),
+                    "a warning",
+                    30,
                 )
         assert not await warned(first, "several protocols")
         for node in mesh.nodes:

@@ -4,6 +4,7 @@ import shutil
 import signal
 from pathlib import Path
 
+from gossip.versions import PROTOCOL
 from tests.scenarios.mesh import Node
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -11,14 +12,14 @@ PACKAGES = ("gossip", "node", "plugins", "sharding", "state", "tui")
 
 
 def later_version(folder: Path) -> Path:
-    """A source tree whose nodes speak protocol 2, which brought `Rates`."""
+    """A source tree whose nodes speak the next protocol, which brought `Rates`."""
     for package in PACKAGES:
         shutil.copytree(ROOT / package, folder / package, ignore=shutil.ignore_patterns("__pycache__"))
-    _replace(folder / "gossip/versions.py", "PROTOCOL = 1", "PROTOCOL = 2")
+    _replace(folder / "gossip/versions.py", f"PROTOCOL = {PROTOCOL}", f"PROTOCOL = {PROTOCOL + 1}")
     _replace(
         folder / "node/core/protocol/messages.py",
         "    rates: list[tuple[JobKey, float]]",
-        "    since = 2\n    rates: list[tuple[JobKey, float]]",
+        f"    since = {PROTOCOL + 1}\n    rates: list[tuple[JobKey, float]]",
     )
     return folder
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 import pytest
 from rich.console import Console
 
+from node.schema import Run
 from tests.tui.shapes import cluster, node, shard, snapshot, task
 from tui.frame import frame
 from tui.view import Control, Looking, Page, Snapshot, Tab
@@ -24,7 +25,7 @@ def draw(
 MANY = snapshot(
     cluster=cluster(nodes=[node(f"n{i:02d}") for i in range(30)], warnings=["w1", "w2", "w3", "w4"]),
     tasks=tuple(task(f"t{i:03d}") for i in range(300)),
-    task=task("t000"),
+    task=task("t000", run=Run(id="r1", state="running", shards={"running": 200, "pending": 9000})),
     shards=tuple(shard(str(i)) for i in range(200)),
     events=tuple(f"event {i}" for i in range(50)),
 )
@@ -82,7 +83,7 @@ def test_a_node_and_one_that_is_gone() -> None:
 
 def test_a_task_and_one_not_yet_heard_of() -> None:
     text = "\n".join(draw(MANY, Looking(place="task", ref="local-t000")))
-    assert "200 running" in text
+    assert "200 running  9,000 pending" in text
     assert "asking…" in "\n".join(draw(MANY, Looking(place="task", ref="other")))
 
 

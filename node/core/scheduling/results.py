@@ -1,7 +1,10 @@
 """Turns the reports of executors into facts: progress, retries, the end of a run and its cursor."""
 
+import heapq
 import math
 from collections import Counter
+
+import msgspec
 
 from gossip.identity import NodeId
 from node.core.forecast import streams
@@ -24,10 +27,11 @@ from state import facts as model
 from state import merge
 from state.entries import RunFacts
 from state.facts import Cleared, Finished, Letters, Plan, PlannedShard, Progress, Totals
+from state.ledger import CHUNK_BYTES
+from state.pieces import LARGEST_FACT
+from state.portions import in_portions
 from state.replication.messages import Send
 
-MAX_PLAN = 900 << 10
-"""Bytes. A plan is one fact, and no fact may be larger than 1 MiB."""
 CLEARED_AT_ONCE = 10_000
 """Ids in one fact: some 200 KB."""
 PROGRESS_INTERVAL = 1.0
@@ -180,11 +184,10 @@ class Results:
             return
         shards = [PlannedShard(p.key, p.start, p.end, p.affinity, p.weight, p.covers) for p in report.plans]
         plan = Plan(run.token, shards, run.step.node or "", report.notes)
-        if len(model.encode(plan)) > MAX_PLAN:
-            error = f"the plan has {len(shards)} shards, too many to record: choose a larger step, or fewer shards"
+        if not self.table.write_plan(work, run.name, plan):
+            error = f"a plan of {len(shards):,} shards is too large for older nodes: upgrade all nodes, or use fewer"
             self.finish(work, run, "failed", error=error)
             return
-        self.table.write_for(work, "p", run.name, plan)
         if report.since is not None:
             run.since, run.facts_dirty = (report.since.value, report.since.inclusive), True
         run.phase = "wait"
@@ -249,6 +252,7 @@ class Results:
             shard.release()
             shard.attempt += 1
             shard.retry_at = self.table.now + delay
+            heapq.heappush(run.retries, shard.retry_at)
             shard.retry_ms = self.table.wall_ms + int(delay * 1000)
             self.table.wake(work, shard.retry_at)
             self.table.notice(work, "retrying", shard=shard.key, error=report.error, after=round(delay, 3))
@@ -342,18 +346,20 @@ class Results:
                     self._record_progress(work, work.run)
 
     def _record_progress(self, work: LiveTask, run: LiveRun) -> None:
-        units = run.shards.within(*OPEN) + [run.step] * bool(run.step.error)
-        live = {
-            shard.key: shard.live(run.token)
-            for shard in units
+        """Of as many shards as fit into a fact, the leased ones first. The sinks know the positions of the others."""
+        units = [run.step] * bool(run.step.error) + run.shards.begun()
+        live = (
+            (shard.key, shard.live(run.token))
+            for shard in sorted(units, key=lambda shard: (shard.state == "pending", shard.position is None))
             if shard.state in OPEN and (shard.state != "pending" or shard.error or shard.position is not None)
-        }
-        if live:
-            self.table.write_for(work, "q", run.name, Progress(live))
+        )
+        if some := next(in_portions(live, _size, LARGEST_FACT), None):
+            self.table.write_for(work, "q", run.name, Progress(dict(some)))
 
     def _record_ends(self, work: LiveTask, run: LiveRun) -> None:
         if run.unrecorded_ends:
-            self.table.write_for(work, "d", run.name, Finished(run.unrecorded_ends), numbered=True)
+            for ends in in_portions(run.unrecorded_ends, _size, CHUNK_BYTES):
+                self.table.write_for(work, "d", run.name, Finished(ends), numbered=True)
             run.unrecorded_ends = []
 
     def hurry(self, key: WorkKey) -> bool:
@@ -383,6 +389,10 @@ class Results:
                 self.table.bulk[where] = left
             else:
                 self.table.bulk.pop(where, None)
+
+
+def _size(value: object) -> int:
+    return len(msgspec.msgpack.encode(value))
 
 
 def _good_end(work: LiveTask, run: LiveRun) -> str:

@@ -1,6 +1,7 @@
 """A run in the memory of its steward. The next steward rebuilds it from the facts in the ledger."""
 
-from collections import defaultdict
+import functools
+from collections import OrderedDict, defaultdict
 from collections.abc import Iterable
 from typing import Any
 
@@ -19,6 +20,8 @@ from state.merge import Request
 
 LEASED = ("leased", "running")
 OPEN = ("pending", *LEASED)
+_BEGUN = "begun"
+_NOTHING = Totals()
 ADDING = ("append", "upsert")
 """Modes of a sink in which even a full run keeps what earlier runs have written."""
 PATIENCE = 30.0
@@ -72,9 +75,9 @@ class LiveShard:
         self.position: Any = None
         self.reached: Any = None
         """How far the current attempt has read, committed or not."""
-        self.base = Totals()
+        self.base = _NOTHING
         """Totals of the attempts before the current lease."""
-        self.totals = Totals()
+        self.totals = _NOTHING
         self.error = ""
         self.code = ""
         self.high: Any = None
@@ -94,6 +97,11 @@ class LiveShard:
             del self._by_state[self._state][self.key]
             self._by_state[state][self.key] = self
         self._state = state
+        self._begin()
+
+    def _begin(self) -> None:
+        if self._by_state is not None:
+            self._by_state[_BEGUN][self.key] = self
 
     def live(self, token: Token) -> Live:
         return Live(
@@ -125,7 +133,15 @@ class LiveShard:
         self.node = self.reached = None
         self.base = self.totals = _committed(self.totals)
 
+    def resume_from(self, ended: Ended) -> None:
+        """Continue where the shard of an earlier run has stopped."""
+        self.position, self.high = ended.position, ended.high
+        self.base = self.totals = ended.totals
+        if ended.position is not None or ended.totals != _NOTHING:
+            self._begin()
+
     def restore_live(self, live: Live) -> None:
+        self._begin()
         self.attempt, self.position = live.attempt, live.position
         self.stalled = 0 if live.position is not None else live.attempt - 1
         self._failed_at = live.position
@@ -141,16 +157,37 @@ class LiveShard:
 
 
 ByState = defaultdict[str, dict[str, LiveShard]]
-"""State -> key -> shard; the shard that came into the state first is first."""
+"""State -> key -> shard; the shard that came into the state first is first. `_BEGUN`: see `Shards.begun`."""
 
 
 class Shards(dict[str, LiveShard]):
     """The shards of a run by key, with an index by state, because there may be a hundred thousand of them."""
 
     def __init__(self, plans: Iterable[PlannedShard] = ()) -> None:
-        self._by_state: ByState = defaultdict(dict)
+        self._by_state: ByState = defaultdict(
+            OrderedDict
+        )  # a dict is slow to find its first item after deletions
         super().__init__((plan.key, LiveShard(plan, self._by_state)) for plan in plans)
         self._by_state["pending"].update(self)
+        self.weight = sum(shard.plan.weight for shard in self.values())
+        self._ended, self._succeeded = _NOTHING, 0.0
+
+    def begun(self) -> list[LiveShard]:
+        """The open shards on which work has begun. Those that have ended since the last call go into the sums."""
+        begun = self._by_state[_BEGUN]
+        for shard in [shard for shard in begun.values() if shard.state not in OPEN]:
+            del begun[shard.key]
+            self._ended = self._ended.plus(shard.totals)
+            self._succeeded += shard.plan.weight * (shard.state == "succeeded")
+        return list(begun.values())
+
+    def totals(self) -> Totals:
+        running = [shard.totals for shard in self.begun()]
+        return functools.reduce(Totals.plus, running, self._ended)
+
+    def weight_done(self) -> float:
+        running = sum(weight_before(shard.plan, shard.reached or shard.position) for shard in self.begun())
+        return self._succeeded + running
 
     def within(self, *states: str) -> list[LiveShard]:
         """The shards in these states."""
@@ -165,7 +202,7 @@ class Shards(dict[str, LiveShard]):
 
     def states(self) -> dict[str, int]:
         """State -> number of shards, without the states that no shard has."""
-        return {state: len(shards) for state, shards in self._by_state.items() if shards}
+        return {state: len(shards) for state, shards in self._by_state.items() if shards and state != _BEGUN}
 
 
 class LiveRun:
@@ -192,6 +229,7 @@ class LiveRun:
         "published",
         "ranges",
         "request",
+        "retries",
         "scheduled_ms",
         "shards",
         "since",
@@ -235,6 +273,8 @@ class LiveRun:
         self.cancelled_since: float | None = None
         """When this steward first saw that the run is cancelled."""
         self.facts_dirty = True
+        self.retries: list[float] = []
+        """A heap of the times at which failed jobs may be leased again."""
         self.unrecorded_ends: list[Ended] = []
 
     def restore(self, facts: RunFacts) -> None:
@@ -342,10 +382,7 @@ class LiveRun:
         return new
 
     def totals(self) -> Totals:
-        total = Totals()
-        for shard in self.shards.values():
-            total = total.plus(shard.totals)
-        return total
+        return self.shards.totals()
 
     def cancellable(self, now: float) -> bool:
         """Whether a cancelled run can end as cancelled now.
@@ -377,6 +414,14 @@ class LiveRun:
             published=self.published,
             streams=storable(self.streams, self.totals().read) if finished_ms and self.streams else {},
         )
+
+
+def weight_before(plan: PlannedShard, at: Any) -> float:
+    """The part of a shard's weight that lies before the position `at`; 0 if its positions are no numbers."""
+    start = plan.start or 0
+    if not all(isinstance(number, int | float) for number in (at, start, plan.end)) or plan.end <= start:
+        return 0.0
+    return plan.weight * float(max(0.0, min(1.0, (at - start) / (plan.end - start))))
 
 
 def _committed(totals: Totals) -> Totals:

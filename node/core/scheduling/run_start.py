@@ -14,7 +14,7 @@ from plugins.api import Range, ShardPlan
 from sharding.ownership import Token
 from state import merge
 from state.coverage import gaps
-from state.facts import Plan, PlannedShard
+from state.facts import PlannedShard
 from state.merge import Request
 
 
@@ -131,17 +131,15 @@ def _retry_of(table: SchedulerState, work: LiveTask, run: LiveRun, origin: str) 
         return
     run.since, run.ranges, run.generation = known.since, list(known.ranges), known.generation
     plan = merge.plan_of(before)
-    if plan is not None and not run.solo:
+    if plan and not run.solo and table.write_plan(work, run.name, structs.replace(plan, token=run.token)):
         run.adopt_plan(plan.shards)
-        table.write_for(work, "p", run.name, Plan(run.token, plan.shards, plan.node, plan.notes))
     for shard in run.shards.values():
         ended = before.ended.get(shard.key)
         if ended is not None and ended.state == "succeeded" and not run.solo:
             shard.restore_end(ended)
             run.unrecorded_ends.append(ended)
         elif ended is not None:
-            shard.position, shard.high = ended.position, ended.high
-            shard.base = shard.totals = ended.totals
+            shard.resume_from(ended)
     run.advance()
 
 

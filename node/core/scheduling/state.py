@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 
 from gossip.identity import NodeId
+from gossip.versions import OLDEST
 from node.core.protocol.effects import Effect, Notice
 from node.core.scheduling.queue import Backlog, BulkGroup, Item
 from node.core.scheduling.task import LiveTask, TaskIndex, WorkKey
@@ -13,6 +14,7 @@ from node.schema import Retry
 from sharding.ids import TaskId
 from sharding.ownership import Ownership, Token, next_token
 from state import facts as model
+from state import pieces
 from state.facts import FIRST_RUN, Fact
 from state.merge import Request
 from state.replication.behind import CatchUp
@@ -54,6 +56,8 @@ class SchedulerState:
         self.catch_up = CatchUp(replicator.synced)
         self.now = 0.0
         self.wall_ms = 0
+        self.protocol = OLDEST
+        """What the whole mesh speaks."""
         self.default_retry = Retry()
         """For tasks that have no retry policy of their own."""
         self.unsaved: dict[tuple[int, str], int] = {}
@@ -155,6 +159,16 @@ class SchedulerState:
 
     def write_for(self, work: LiveTask, kind: str, run: str, fact: Fact, *, numbered: bool = False) -> None:
         self.write(work.id.slot, work.id.batch, self.fact_key(kind, work, run, numbered=numbered), fact)
+
+    def write_plan(self, work: LiveTask, run: str, plan: model.Plan) -> bool:
+        """False if the plan is too large for a node of the mesh."""
+        slot, batch, place = work.id
+        facts = pieces.of_plan(plan, batch, place, run, self.writer)
+        if self.protocol < pieces.SINCE and facts[0][1] is not plan:
+            return False
+        for key, fact in facts:
+            self.write(slot, batch, key, fact)
+        return True
 
     @property
     def busy(self) -> bool:

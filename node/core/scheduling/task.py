@@ -1,6 +1,7 @@
 """The tasks on which their steward still has to act: requests, schedule and current run of each."""
 
 import datetime as dt
+import heapq
 import math
 from collections.abc import Iterator
 
@@ -241,8 +242,10 @@ class LiveTask:
         """When the next job that waits for its retry can be leased."""
         if self.run is None or self.desired.paused:
             return None
-        units = [self.run.step, *self.run.shards.within("pending")]
-        return min((u.retry_at for u in units if u.state == "pending" and u.retry_at > now), default=None)
+        retries = self.run.retries
+        while retries and retries[0] <= now:
+            heapq.heappop(retries)
+        return retries[0] if retries else None
 
     def _last_scheduled_ms(self, wall_ms: int) -> int:
         """The latest instant that has a run, or the time from which the schedule counts. What was noted for a time to

@@ -106,7 +106,7 @@ def _counts(run: Run) -> dict[str, int]:
 
 
 def _of_run(reader: TaskReader, run: Run) -> Values:
-    return {"shards": reader.shards(run.id)[:LISTED], "dropped": run.records.dropped}
+    return {"shards": reader.shards(run.id, slice(LISTED)), "dropped": run.records.dropped}
 
 
 def _of_letter(letter: DeadLetterItem) -> Values:

@@ -71,7 +71,10 @@ class TaskReads:
         return plain([reader.with_anomalies(run) for run in reader.runs()])
 
     async def shards(self, arguments: dict[str, Any]) -> Any:
-        return plain(self.reader(arguments["id"]).shards(arguments.get("run")))
+        """Nodes of protocol 1 name no page, and expect a plain list."""
+        page, by_state = slice(*arguments.get("page", [None])), bool(arguments.get("by_state"))
+        found = plain(self.reader(arguments["id"]).shards(arguments.get("run"), page, by_state=by_state))
+        return {"items": found} if "page" in arguments else found
 
     async def coverage(self, arguments: dict[str, Any]) -> Any:
         return plain(self.reader(arguments["id"]).coverage())
@@ -101,7 +104,7 @@ class TaskReads:
         ]
         running = [
             {"shard": shard.id, "node": shard.node, "state": shard.state}
-            for shard in reader.shards(None)
+            for shard in reader.shards(None, slice(10), by_state=True)
             if shard.state in ("leased", "running")
         ]
         errors = plain(reader.errors())
@@ -250,7 +253,7 @@ def why(needs: dict[str, Any]) -> Why:
     untold = causes(error for error in errors if error.reason not in told)
     reasons = [*_about_state(task), *_about_nodes(task, nodes), *untold[:3]]
     names = {node["id"]: node["name"] for node in nodes}
-    for shard in needs["running"][:10]:
+    for shard in needs["running"]:
         node = names.get(shard["node"], shard["node"])
         waits = f"waits for a free place on {node}, or begins there now"
         reasons.append(

@@ -340,8 +340,14 @@ class TaskRouter:
     async def runs(self, ref: str, *, tenant: str | None) -> list[Run]:
         return msgspec.convert(await self._ask(ref, tenant, "runs"), list[Run])
 
-    async def shards(self, ref: str, *, tenant: str | None, run: str | None = None) -> list[Shard]:
-        return msgspec.convert(await self._ask(ref, tenant, "shards", run=run), list[Shard])
+    async def shards(
+        self, ref: str, *, tenant: str | None, run: str | None, page: slice, by_state: bool = False
+    ) -> list[Shard]:
+        answer = await self._ask(
+            ref, tenant, "shards", run=run, page=[page.start, page.stop], by_state=by_state
+        )
+        whole = isinstance(answer, list)  # from a node of protocol 1
+        return msgspec.convert(answer[page] if whole else answer["items"], list[Shard])
 
     async def coverage(self, ref: str, *, tenant: str | None) -> Coverage:
         return msgspec.convert(await self._ask(ref, tenant, "coverage"), Coverage)

@@ -447,11 +447,22 @@ async def runs(request: web.Request) -> web.StreamResponse:
 
 
 async def shards(request: web.Request) -> web.StreamResponse:
-    check_parameters(request, "tenant", "run")
+    """One page. If it is full, the header Link names the next."""
+    check_parameters(request, "tenant", "run", "offset", "limit", "by_state")
+    offset = parameter_int(request, "offset", low=0, high=1 << 31) or 0
+    limit = parameter_int(request, "limit", low=1, high=MAX_LIMIT) or MAX_LIMIT
     found = await part(request, TaskRouter).shards(
-        ref_of(request), tenant=tenant_of(request), run=request.query.get("run")
+        ref_of(request),
+        tenant=tenant_of(request),
+        run=request.query.get("run"),
+        page=slice(offset, offset + limit),
+        by_state=parameter_flag(request, "by_state"),
     )
-    return list_answer(request, found)
+    answer = list_answer(request, found)
+    if len(found) == limit:
+        following = request.rel_url.update_query(run=found[0].run, offset=offset + limit)
+        answer.headers["Link"] = f'<{following}>; rel="next"'
+    return answer
 
 
 async def coverage(request: web.Request) -> web.StreamResponse:
@@ -534,7 +545,16 @@ def _route(
 DETAILS_ROUTES = (
     _route("runs", runs, "The runs of a task, oldest first.", list[Run]),
     _route(
-        "shards", shards, "The shards of a run.", list[Shard], Parameter("run", "The run; absent: the last.")
+        "shards",
+        shards,
+        "The shards of a run, in the order of its plan.",
+        list[Shard],
+        Parameter("run", "The run; absent: the last."),
+        Parameter("offset", "Skip so many shards.", Annotated[int, Meta(ge=0, le=1 << 31)]),
+        Parameter(
+            "limit", f"At most so many; absent: {MAX_LIMIT}.", Annotated[int, Meta(ge=1, le=MAX_LIMIT)]
+        ),
+        Parameter("by_state", "Running shards first, then failed and pending ones.", bool),
     ),
     _route("coverage", coverage, "What is collected, what is missing, what twice.", Coverage, lines=False),
     _route("log", task_log, "Its last changes, runs and handovers, the newest first.", list[LogEntry]),

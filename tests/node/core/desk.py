@@ -17,6 +17,7 @@ from node.core.protocol import messages
 from node.core.protocol.effects import Keep, Notice, Rate, Run, Stop
 from node.core.protocol.jobs import Bundle, Counts, Job, JobKey, Report
 from node.core.protocol.messages import NodeFacts
+from node.core.task_view import TaskReader
 from node.core.user_facts import Origin
 from plugins.api import ShardPlan
 from sharding.ids import parse
@@ -43,9 +44,15 @@ def facts_of(name: str, **fields: Any) -> NodeFacts:
 
 
 def member(
-    name: str, *, state: State = State.ALIVE, boot: int = 1, since: float = 0.0, ready: bool = True
+    name: str,
+    *,
+    state: State = State.ALIVE,
+    boot: int = 1,
+    since: float = 0.0,
+    ready: bool = True,
+    protocol: int = PROTOCOL,
 ) -> Member:
-    meta = Meta(name=name, zone="", ready=ready, protocol=PROTOCOL)
+    meta = Meta(name=name, zone="", ready=ready, protocol=protocol)
     return Member(NodeId(name), Boot(boot), 0, state, name, meta, since)
 
 
@@ -196,6 +203,11 @@ class Desk:
         at = parse(task)
         assert at is not None
         return self.core.replicator.ledger(at.slot).batches[at.batch], at.place
+
+    def reader(self, task: str) -> TaskReader:
+        at = parse(task)
+        assert at is not None
+        return TaskReader(self.core, at, self.wall)
 
     def run_fact(self, task: str, run: str = FIRST_RUN) -> RunFact | None:
         batch, place = self.batch(task)

@@ -150,8 +150,10 @@ const runs = async (about) => {
 };
 
 const shards = async (about, names) => {
-  const found = await get(taskPath(about.id, 'shards'));
-  return card(null, table([['Shard', 'wide'], ['State'], ['Node'], ['Attempt', 'number wide'], ['From', 'wide'], ['To', 'wide'], ['Written', 'number'], ['Error']],
+  const found = await get(taskPath(about.id, 'shards'), { by_state: true, limit: 200 });
+  const all = Object.values(about.run?.shards ?? {}).reduce((sum, some) => sum + some, 0);
+  return card(all > found.length ? `${number(found.length)} of ${number(all)} shards, the unfinished ones first` : null,
+    table([['Shard', 'wide'], ['State'], ['Node'], ['Attempt', 'number wide'], ['From', 'wide'], ['To', 'wide'], ['Written', 'number'], ['Error']],
     found.map((shard) => ({
       key: shard.id,
       cells: [shard.id, state(shard.state), names[shard.node] ?? shard.node ?? '–', number(shard.attempt),

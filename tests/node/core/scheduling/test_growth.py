@@ -1,11 +1,13 @@
 """No step of a steward may grow with the number of shards or of pending tasks."""
 
+import hashlib
 import sys
 from types import FrameType
 from typing import Any
 
 import pytest
 
+from gossip.member import State
 from node.core.scheduling import steward
 from tests.node.core.desk import Desk, member, spec
 
@@ -26,8 +28,11 @@ def lines_a_shard(count: int) -> float:
     sys.settrace(seen)
     try:
         desk.plan(desk.one("plan", task), *(f"{number:06}" for number in range(count)))
-        for _ in range(count):
+        for number in range(count):
             desk.end(next(iter(desk.jobs.values())), written=1)
+            if number % 10 == 0:
+                desk.step()
+                desk.reader(task).task()
     finally:
         sys.settrace(before)
     desk.step()
@@ -55,3 +60,42 @@ def test_a_restarted_node_takes_up_its_tasks_in_portions(monkeypatch: pytest.Mon
             desk.end(job, "failed", retryable=False)
         desk.step()
     assert sorted(job.key.task for job in desk.started) == sorted(tasks - {cancelled})
+
+
+KEYS = [hashlib.sha256(b"%d" % number).hexdigest() for number in range(14_000)]
+"""Neither their plan nor their ends fit into one envelope."""
+
+
+def restarted(*before: Desk) -> Desk:
+    desk = Desk(boot=len(before) + 1)
+    for life in before:
+        assert all(map(desk.core.load, life.log.values()))
+    desk.join(member("a", boot=len(before) + 1))
+    return desk
+
+
+def test_a_large_run_is_cancelled_retried_and_taken_over() -> None:
+    first = restarted()
+    (task,) = first.submit(spec("many"))
+    first.plan(first.one("plan"), *KEYS)
+    first.end(first.waiting("shard")[0], written=7)
+    first.wish(task, "cancel")
+    first.wish(task, "retry", run="1-retry", origin="0-submit")
+    desk = restarted(first)
+    assert [job.key.shard for job in desk.started] == KEYS[1:9]
+    reader = desk.reader(task)
+    assert [(run.shards, run.records.written) for run in reader.runs()] == [
+        ({"succeeded": 1, "cancelled": 13_999}, 7),
+        ({"succeeded": 1, "leased": 8, "pending": 13_991}, 7),
+    ]
+    for run in ("0-submit", "1-retry"):
+        assert [shard.id for shard in reader.shards(run, slice(13_998, 15_000))] == KEYS[-2:]
+        assert [shard.id for shard in reader.shards(run, slice(2), by_state=True)] == KEYS[1:3]
+
+
+def test_a_large_plan_is_refused_while_a_node_could_not_read_it() -> None:
+    desk = Desk()
+    desk.join(member("a"), member("old", state=State.DEAD, protocol=1))
+    (task,) = desk.submit(spec("many"))
+    desk.plan(desk.one("plan"), *KEYS)
+    assert "upgrade all nodes" in str(desk.reader(task).task().reason)
