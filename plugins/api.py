@@ -478,6 +478,8 @@ class Collector(Protocol):
 
         check()       async; connects to the source. Raises Permanent or Retryable with a text that names the remedy
         discover()    async; returns the streams that the source offers, as a list of `Stream`
+        warm()        async; a scheduled run starts in a few seconds, with another instance. Load drivers, sign in and
+                      fill the cache, but read no records
         notes         dict of JSON values, set by `plan`: what the plan covers of each part of the source, such as a
                       file. If the run is published, later plans of incremental and range runs find it in
                       `CollectRequest.notes`. A collector with `notes` may run incrementally without a field

@@ -6,6 +6,7 @@ without secrets, and whether to try again.
 """
 
 import asyncio
+import contextlib
 import errno
 import re
 import traceback
@@ -39,6 +40,8 @@ UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
 MOST_SHARDS = 120_000
 LARGEST_PLAN = 24 << 20
 """Bytes. Plan and history of a larger run would not fit into a message between nodes."""
+LONGEST_WARMING = 60.0
+"""Seconds."""
 _CODES = {errno.ENOSPC: "disk-full", errno.EDQUOT: "disk-full", errno.EMFILE: "files", errno.ENFILE: "files"}
 _SHARD_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
@@ -134,10 +137,27 @@ class JobRun:
             case "publish":
                 await self._publish(self.job.shards, self.job.records)
                 return {"state": "done"}
+            case "warm":
+                await self.control.wait(self._warm)
+                return {"state": "done"}
             case kind:
                 raise Permanent(
                     f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind"
                 )
+
+    async def _warm(self) -> None:
+        """Load the plugins for a run that is near, and let the source prepare. The run reports any error."""
+        with contextlib.suppress(CollectError, TimeoutError):
+            for index in range(len(self.plugins.spec.sink)):
+                self.plugins.sink_setup(index)
+            if not hasattr(self.plugins.source_setup()[0], "warm"):
+                return
+            collector: Any = await self.plugins.collector()
+            try:
+                async with asyncio.timeout(LONGEST_WARMING):
+                    await collector.warm()
+            finally:
+                await collector.shutdown()
 
     async def _plan(self) -> dict[str, Any]:
         self._step = f"source {self.plugins.source}"

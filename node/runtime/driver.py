@@ -195,6 +195,10 @@ class CoreDriver:
         self.flush()  # at once, for the same reason as in `_appended`
         return future
 
+    def start_job(self, job: Job) -> None:
+        """Run a job without a lease. The core ignores its reports."""
+        self._jobs.submit_many([job])
+
     # ---- effects
 
     def flush(self) -> None:

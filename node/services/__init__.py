@@ -22,6 +22,7 @@ from node.services.stores.service import Stores
 from node.services.tasks.service import Tasks
 from node.services.tenants.service import TenantService
 from node.services.verify.service import Verify
+from node.services.warming.service import Warming
 
 SERVICES: tuple[type[Service], ...] = (
     Tasks,
@@ -31,6 +32,7 @@ SERVICES: tuple[type[Service], ...] = (
     Events,
     LockService,
     CacheService,
+    Warming,
     EnrollmentService,
     Access,
     TenantService,

@@ -66,6 +66,10 @@ class TapSource(CatalogSource):
         name = entry.get("tap_stream_id") or entry["stream"]
         return Stream(name=name, fields=kinds(entry.get("schema", {})), key=tuple(key))
 
+    async def warm(self) -> None:
+        if self.options.catalog != "none":
+            await super().warm()
+
     async def call(self, state: Any) -> Call:
         self._spoke = False
         arguments, files = [*_CONFIG], {"config.json": self.options.config}

@@ -216,6 +216,10 @@ class CatalogSource(ProgramSource):
     async def discover(self) -> list[Stream]:
         return [self.describe(entry) for entry in await self.catalog()]
 
+    async def warm(self) -> None:
+        if self.options.catalog_ttl:
+            await self.catalog()
+
     async def catalog(self) -> list[Record]:
         call, cache, ttl = self.discovery(), self.context.cache, self.options.catalog_ttl
         key = to_json([self.options.program, ttl, call]).decode()

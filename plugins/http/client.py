@@ -2,6 +2,8 @@
 
 from collections.abc import Awaitable, Callable
 
+from yarl import URL
+
 from plugins.api import Permanent, PluginContext
 from plugins.http import cached
 from plugins.http.fetch import Answer, Request, fetch
@@ -22,6 +24,16 @@ class Client:
         if answer.status != 401 or session is None or not session.renews:
             return answer
         return await self._look_up(request(await session.grant(self._send, cache, refused=grant)))
+
+    async def warm(self, url: URL | None) -> None:
+        """Sign in, and leave a connection to the server of `url` in the pool. Not if the node has a proxy."""
+        from plugins.http.connector import preconnect
+
+        context = self._context
+        if self._session is not None:
+            await self._session.grant(self._send, context.cache)
+        if url and context.http and not getattr(context.network, "proxy", ""):
+            await preconnect(context.http(), url)
 
     async def keep(self, answer: Answer) -> None:
         """Cache the answer if its request wants that. Call it only when you know that it reports no error."""

@@ -1,5 +1,7 @@
 """Opens HTTP sessions that connect only where the `[network]` rules allow it."""
 
+import asyncio
+import contextlib
 import socket
 import ssl
 from typing import Any
@@ -70,6 +72,14 @@ def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.Clie
         timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT),
         headers={"User-Agent": "collect-node"},
     )
+
+
+async def preconnect(session: aiohttp.ClientSession, url: URL) -> None:
+    """Open a connection for the next request to this server. That request reports any failure."""
+    assert session.connector is not None
+    request = aiohttp.ClientRequest("GET", url, loop=asyncio.get_running_loop())
+    with contextlib.suppress(aiohttp.ClientError, OSError):
+        (await session.connector.connect(request, [], session.timeout)).release()
 
 
 def _trusting(ca_file: str) -> ssl.SSLContext:

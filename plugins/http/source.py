@@ -69,7 +69,7 @@ class HttpCollector:
     async def initialize(self, context: PluginContext) -> None:
         self._context = context
         self._options: HttpOptions = context.options
-        client = Client(context, self._options.auth)
+        self._client = client = Client(context, self._options.auth)
         home: URL | None = None
         levels = []
         for endpoint in self._options.endpoints:
@@ -77,6 +77,9 @@ class HttpCollector:
             levels.append(Pages(endpoint, self._options, client, home))
         self._levels = Levels(levels, list(places(self._options.add)))
         self._host = None if home is None else home.host
+
+    async def warm(self) -> None:
+        await self._client.warm(origin(self._options.endpoints[0].url))
 
     async def check(self) -> None:
         """Make the first request. One that changes something, such as the order of a report, is left out."""

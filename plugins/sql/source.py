@@ -106,6 +106,10 @@ class SqlCollector:
         self._db: Database | None = None
         self.notes: dict[str, Any] = {}
 
+    async def warm(self) -> None:
+        """Load the driver, and wake a server that sleeps."""
+        await self._connected()
+
     async def check(self) -> None:
         """Connect, and look for the tables and columns."""
         await self._relations()

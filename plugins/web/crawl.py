@@ -39,6 +39,8 @@ from plugins.web.visitor import REFUSED, Outcome, Visitor
 AHEAD = 16
 """Visits that are started for each request that may run at once. With fewer, one slow page holds up the others."""
 BATCH_SECONDS = 1.0
+WARM_SITES = 8
+"""Sites that are prepared before a run. The shards of others may start much later."""
 PAUSE = 1.0
 """Seconds between a failed request and its repetition."""
 _decode_page = msgspec.msgpack.Decoder(Page).decode
@@ -63,6 +65,10 @@ class CrawlCollector:
         """Key of a shard -> where it starts."""
         for url in filter(None, map(normal, context.options.urls)):
             self._seeds[_digest("" if context.options.hosts else site_of(url))].append(url)
+
+    async def warm(self) -> None:
+        for seeds in list(self._seeds.values())[:WARM_SITES]:
+            await Visitor(self._context, seeds).warm(seeds[0])
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
         return [ShardPlan(key=key, affinity=site_of(seeds[0])) for key, seeds in self._seeds.items()]

@@ -71,6 +71,11 @@ class FeedCollector:
         self._options: FeedOptions = context.options
         self._client = Client(context, None)
 
+    async def warm(self) -> None:
+        import feedparser  # noqa: F401 -- loading it is the purpose
+
+        await self._client.warm(URL(self._options.url))
+
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
         return [ShardPlan(key="0")]
 

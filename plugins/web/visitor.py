@@ -90,6 +90,11 @@ class Visitor:
                     return error
         return failure
 
+    async def warm(self, url: str) -> None:
+        if self._options.robots:
+            await self._learn_rules(self._servers[origin_of(url)], origin_of(url))
+        await Client(self._context, None).warm(URL(url, encoded=True))
+
     async def _visit(self, server: _Server, url: str, *, start: bool, known: Page | None) -> Page | Dropped:
         if not server.known:
             await self._learn_rules(server, origin_of(url))

@@ -1,0 +1,55 @@
+"""Decides which runs are near, and which nodes prepare for them."""
+
+import asyncio
+import itertools
+from collections.abc import Iterator
+from typing import Any
+
+from gossip.identity import NodeId
+from node.clock import boottime, wall_ms
+from node.core.protocol.jobs import Job, JobKey
+from node.core.scheduling.task import LiveTask
+from node.service import Host, Service
+from sharding.ownership import NO_TOKEN
+
+AHEAD = 8.0
+"""Seconds before a run, at most. Many servers soon close a connection that brings no request."""
+EVERY = 4.0
+"""Seconds between two searches. Each finds the runs of so many seconds."""
+MOST = 16
+"""Tasks for each search. If more start together, the first ones have loaded the plugins for them."""
+
+
+class Warming(Service):
+    def __init__(self, host: Host) -> None:
+        super().__init__(host)
+        self.calls = {"warm": self._warm}
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.gather(asyncio.sleep(EVERY), *map(self._tell, itertools.islice(self._near(), MOST)))
+
+    def _near(self) -> Iterator[LiveTask]:
+        table, latest, now_ms = self.host.core.table, boottime() + AHEAD, wall_ms()
+        for work in table.tasks.values():
+            waits = work.run is None and work.wake_at <= latest and work.scheduled and not work.desired.paused
+            if waits and table.may_run(work) and AHEAD - EVERY < work.until_next(now_ms) <= AHEAD:
+                yield work
+
+    async def _tell(self, work: LiveTask) -> None:
+        arguments = {"task": str(work.id), "tenant": work.tenant, "spec": work.effective.raw}
+        await self.host.rpc.call_all(self._nodes(work), "warm", arguments)
+
+    def _nodes(self, work: LiveTask) -> list[NodeId]:
+        """A steward prefers its own node. Shards are placed by a hash, so they mostly run where they ran last."""
+        core, runs = self.host.core, work.facts.runs
+        likely = {core.me, *(ended.node for ended in (runs[max(runs)].ended.values() if runs else ()))}
+        eligible = core.steward.leasing.eligible(work.needs)
+        return [node for node in eligible if node in likely] or eligible[:1]
+
+    async def _warm(self, arguments: dict[str, Any]) -> None:
+        """A steward -> a node. Answered at once."""
+        key = JobKey(arguments["task"], "", "warm")
+        self.host.driver.start_job(
+            Job(key=key, tenant=arguments["tenant"], spec=arguments["spec"], token=NO_TOKEN)
+        )

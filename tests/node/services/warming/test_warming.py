@@ -1,0 +1,71 @@
+"""What a real node does before a scheduled run."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from node.app import App
+from node.client.client import Client
+from node.core.scheduling.task import LiveTask
+from node.services.warming import service
+from tests.node.running import local_config, ready
+from tests.node.transport.kit import until
+from tests.plugins.http_server import Api, serving
+
+
+async def answer(request: web.Request) -> web.Response:
+    if request.path == "/login":
+        return web.json_response({"token": "t"})
+    if request.path == "/items":
+        return web.json_response([{"id": 1}])
+    return web.Response(text="", content_type="text/html")
+
+
+async def test_a_run_finds_worker_token_robots_and_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The runs never fall due. The search is made to see them as near."""
+    monkeypatch.setattr(service, "EVERY", 0.05)
+    monkeypatch.setattr(LiveTask, "until_next", lambda *_: service.AHEAD)
+    app = App(local_config(tmp_path, "a", {"network.allow": "127.0.0.1"}))
+    await app.start()
+    try:
+        await ready(app)
+        async with serving() as login, serving() as api, serving() as site, Client([app.url]) as client:
+            login.handler = api.handler = site.handler = answer
+            auth = {"type": "login", "url": login.url("/login"), "take": "token"}
+            sources = {
+                "api": {"plugin": "http", "url": api.url(), "auth": auth},
+                "site": {"plugin": "crawl", "urls": [site.url("/")]},
+            }
+            for name, source in sources.items():
+                task = {"name": name, "source": source, "sink": {"plugin": "discard"}}
+                await client.submit({**task, "schedule": "0 0 29 2 *"})
+            await until(lambda: bool(login.asked and site.asked and connections(api)), "all is warm")
+            assert (paths(api), paths(site)) == ([], ["/robots.txt"])
+
+            await client.control("api", "run")
+            await until(lambda: bool(api.asked), "the run asks")
+            assert paths(login) == ["/login"]
+    finally:
+        await app.stop(leave=False)
+
+
+async def test_the_first_request_takes_the_open_connection() -> None:
+    async with serving() as api:
+        api.handler = answer
+        source = await api.collector()
+        await source.warm()
+        await until(lambda: bool(connections(api)), "the server has a connection")
+        await source.check()
+        assert connections(api) == [api.asked[0].protocol]
+
+
+def connections(server: Api) -> list[Any]:
+    return list(server.server.handler.connections)
+
+
+def paths(server: Api) -> list[str]:
+    return [request.path for request in server.asked]
