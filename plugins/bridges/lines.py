@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any
 
-from plugins.api import Batch, Record, Rejected
+from plugins.api import Batch, Permanent, Record, Rejected
 from plugins.bridges.process import Call, Process, ProgramOptions
 from plugins.bridges.sink import ProgramSink, ProgramSinkOptions
 from plugins.bridges.source import ProgramSource, Row, State
@@ -10,6 +10,8 @@ from plugins.digits import to_json
 from plugins.options import about
 
 CONFIG = {"COLLECT_CONFIG_FILE": "config.json"}
+LARGEST_CURSOR = 127 << 10
+"""Bytes. Linux starts no program with a variable of 128 KiB."""
 
 
 class ExecOptions(ProgramOptions, kw_only=True):
@@ -25,8 +27,13 @@ class ExecSource(ProgramSource):
         cursor = {} if state is None else {"COLLECT_CURSOR": to_json(state).decode()}
         return Call(files={"config.json": self.options.config}, variables=CONFIG | cursor)
 
-    def understand(self, message: Record | Rejected, process: Process) -> Row | State:  # noqa: ARG002
+    def understand(self, message: Record | Rejected, process: Process) -> Row | State:
         if isinstance(message, dict) and len(message) == 1 and "cursor" in message:
+            if len(to_json(message["cursor"])) > LARGEST_CURSOR:
+                raise Permanent(
+                    f"{process.name} prints a cursor of more than {LARGEST_CURSOR >> 10} KiB; make it shorter",
+                    code="program",
+                )
             return State(message["cursor"])
         return Row(self.options.stream, message)
 

@@ -97,6 +97,7 @@ class TapSource(CatalogSource):
         if isinstance(message, Rejected):
             return stray(message, process)
         self._spoke |= "type" in message
+        message["type"] = str(message.get("type")).upper()
         match message:
             case {"type": "RECORD", "stream": str(stream), "record": dict(record)}:
                 return Row(stream, record)
@@ -123,7 +124,8 @@ class TapSource(CatalogSource):
 
 def _metadata(entry: Record) -> Record:
     """The metadata of the stream itself. It is added to the entry if it is missing."""
-    for item in entry.setdefault("metadata", []):
+    entry["metadata"] = entry.get("metadata") or []
+    for item in entry["metadata"]:
         if not item["breadcrumb"]:
             break
     else:

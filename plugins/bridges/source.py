@@ -6,6 +6,7 @@ their number and their digest: if they are the same, they are skipped. If they d
 nothing is skipped. So no record is lost, and a program that repeats itself exactly gives each record once.
 """
 
+import codecs
 import contextlib
 import fnmatch
 import hashlib
@@ -268,7 +269,7 @@ def read(line: bytes) -> Record | Rejected:
     message = messages.read(line, "json")
     if isinstance(message, Rejected):
         with contextlib.suppress(ValueError, RecursionError):
-            if isinstance(lenient := decode(line), dict):
+            if isinstance(lenient := decode(line.removeprefix(codecs.BOM_UTF8)), dict):
                 return lenient
     return message
 
@@ -286,9 +287,9 @@ def kinds(schema: Mapping[str, Any]) -> dict[str, str]:
     found = {}
     for name, field in (schema.get("properties") or {}).items():
         named = field.get("type", []) if isinstance(field, dict) else []
-        match [one for one in ([named] if isinstance(named, str) else named) if one != "null"]:
+        match [one for one in (named if isinstance(named, list) else [named]) if one != "null"]:
             case ["string"]:
                 found[name] = _FORMATS.get(field.get("format"), "text")
-            case [one] if one in _KINDS:
+            case [str(one)] if one in _KINDS:
                 found[name] = _KINDS[one]
     return found

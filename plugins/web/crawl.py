@@ -30,6 +30,7 @@ from plugins.api import (
     ShardPlan,
 )
 from plugins.http.cached import VALIDATORS_KEPT
+from plugins.http.session import MAX_REDIRECTS
 from plugins.web.frontier import Frontier
 from plugins.web.options import CrawlOptions
 from plugins.web.page import Page
@@ -107,6 +108,7 @@ class _Crawl:
         self._frontier = Frontier(context.cache)
         self._visitor = Visitor(context, seeds)
         self._visits: deque[_Visit] = deque()
+        self._redirects: dict[str, list[str]] = {}
         self._found = _Found()
         self._variant = _digest([Page.__struct_fields__, options.fields, options.headers, options.user_agent])
         """Begins the keys in the cache. It covers all that decides what is taken out of a page."""
@@ -187,7 +189,7 @@ class _Crawl:
     def _take(self, visit: _Visit, outcome: Outcome) -> None:
         if not isinstance(outcome, Page):
             self._leave_out(visit.url, outcome)
-        elif outcome.kind == "redirect" and outcome.links == [visit.url]:
+        elif outcome.kind == "redirect" and self._loops(visit.url, outcome.links):
             self._leave_out(visit.url, Dropped("redirect to itself", example=visit.url))
         elif outcome.kind == "redirect" and not any(map(self._scope.has_site, outcome.links)):
             self._leave_out(visit.url, Dropped("redirect to another site", example="".join(outcome.links)))
@@ -199,6 +201,18 @@ class _Crawl:
             self._follow(outcome, visit.depth)
             if outcome.kind == "html":
                 self._record(visit, outcome)
+            elif foreign := [url for url in outcome.links if not self._scope.has_site(url)]:
+                self._found.dropped.append(
+                    Dropped("the sitemap names a site that is not in hosts", len(foreign), foreign[0])
+                )
+
+    def _loops(self, url: str, target: list[str]) -> bool:
+        """Note a redirect. True: it leads back to itself, perhaps by others."""
+        self._redirects[url] = target
+        for _ in range(MAX_REDIRECTS):
+            if target and target != [url]:
+                target = self._redirects.get(target[0], [])
+        return target == [url]
 
     def _leave_out(self, url: str, why: Dropped | CollectError) -> None:
         """A link may lead nowhere, but a URL of the task must not."""

@@ -9,7 +9,9 @@ import base64
 import hashlib
 import io
 import re
+import sys
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from typing import Annotated, Any
 
@@ -38,6 +40,7 @@ GONE = 200
 MOST = 20_000
 """Entries of a feed. Each takes 9 bytes of the position, and no fact may be larger than 1 MiB."""
 _END = re.compile(rb"</(\w+:)?(rss|feed|rdf)\s*>", re.IGNORECASE)
+_REFERENCES = re.compile(rb"(?:&#(?:\d{5,20}|x[\da-f]{4,20});)+", re.IGNORECASE)
 _TIMES = {"published": "timestamp", "updated": "timestamp"}
 
 
@@ -85,9 +88,7 @@ class FeedCollector:
         since = context.request.since
         seen = dict.fromkeys(_marks(since.value) if since else ())
         answer = await self._fetch()
-        entries = {
-            _hash([one["id"], one["updated"]]): one for one in await asyncio.to_thread(_entries, answer)
-        }
+        entries = _marked(await asyncio.to_thread(_entries, answer))
         await self._client.keep(answer)
         new = [record for mark, record in entries.items() if mark not in seen]
         gone = [mark for mark in seen if mark not in entries]
@@ -122,12 +123,34 @@ def _marks(cursor: Any) -> list[str]:
     )
 
 
+def _marked(entries: Sequence[Record]) -> dict[str, Record]:
+    """By their hashes. Some feeds give several entries the same id; link and title then tell them apart."""
+    distinct = {(one["id"], one["updated"], one["url"], one["title"]): one for one in entries}
+    counts = Counter(key[:2] for key in distinct)
+    return {_hash(key if counts[key[:2]] > 1 else key[:2]): one for key, one in distinct.items()}
+
+
+def _valid(references: re.Match[bytes]) -> bytes:
+    """Some feeds write an emoji as the two halves that it has in UTF-16. feedparser fails on them."""
+    numbers = (
+        int(text[1:], 16) if text[:1] == b"x" else int(text)
+        for text in references[0].lower()[2:-1].split(b";&#")
+    )
+    text = "".join(chr(number) if number <= sys.maxunicode else "\ufffd" for number in numbers)
+    joined = text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    return (
+        references[0]
+        if joined == text and "\ufffd" not in text
+        else b"".join(b"&#%d;" % ord(one) for one in joined)
+    )
+
+
 def _entries(answer: Answer) -> list[Record]:
     import feedparser
 
     # Do not pass the bytes themselves: feedparser would take them for the name of a file.
     headers = {"content-type": answer.headers.get("Content-Type", "application/xml")}
-    parsed = feedparser.parse(io.BytesIO(answer.body), response_headers=headers)
+    parsed = feedparser.parse(io.BytesIO(_REFERENCES.sub(_valid, answer.body)), response_headers=headers)
     if not parsed.get("version"):
         raise Retryable(
             f"{answer.request}: no RSS or Atom feed; check url: {answer.excerpt}", code="unreadable"

@@ -1,6 +1,7 @@
 """Takes fields and links out of an HTML page or a sitemap."""
 
 import re
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
@@ -15,6 +16,16 @@ if TYPE_CHECKING:
 Selectors = dict[str, str | list[str]]
 
 _CHARSET = re.compile(rb"""<meta[^>]+charset\s*=\s*["']?([\w-]+)""", re.IGNORECASE)
+_SUPERSETS = {
+    "iso-8859-1": "cp1252",
+    "shift_jis": "cp932",
+    "gb2312": "gb18030",
+    "gbk": "gb18030",
+    "euc-kr": "cp949",
+}
+"""What browsers take these names for (WHATWG Encoding)."""
+_REFRESH = re.compile(r"""url\s*=\s*["']?([^"']+)""", re.IGNORECASE)
+_CRAWLER = re.compile(r"(?!max-|unavailable_after)([\w-]+):", re.IGNORECASE)
 _ATTRIBUTE = re.compile(r"(.*?)(?:@([\w:-]+))?", re.DOTALL)
 _RELATED = frozenset({"next", "prev", "index", "search", "author", "help", "license", "copyright"})
 """Values of `rel` with which a link element leads to a page."""
@@ -36,9 +47,7 @@ class Page(msgspec.Struct, array_like=True):
 def read_html(url: str, body: bytes, charset: str | None, selectors: Selectors) -> Page:
     from selectolax.lexbor import LexborHTMLParser
 
-    if charset is None and (named := _CHARSET.search(body, 0, 1024)):
-        charset = named[1].decode()
-    tree = LexborHTMLParser(decoded(body, charset))
+    tree = LexborHTMLParser(_html(body, charset))
     page, base, canonical = Page("html", fields={"title": None}), None, ""
     links = [node.attrs.get("href") or "" for node in tree.tags("a")]
     for node in tree.css("title, link, meta, base, area, frame, iframe"):
@@ -50,6 +59,8 @@ def read_html(url: str, body: bytes, charset: str | None, selectors: Selectors) 
         elif tag == "meta":
             if (attributes.get("name") or "").lower() == "robots":
                 restrict(page, attributes.get("content") or "")
+            elif (attributes.get("http-equiv") or "").lower() == "refresh":
+                links += _REFRESH.findall(attributes.get("content") or "")
         elif tag == "base":
             base = base or normal(target, url)
         elif "canonical" in relations:
@@ -63,6 +74,30 @@ def read_html(url: str, body: bytes, charset: str | None, selectors: Selectors) 
     return page
 
 
+def _html(body: bytes, charset: str | None) -> str:
+    """The text. A few damaged bytes do not make a page of UTF-8 a page of another charset."""
+    if charset is None and (named := _CHARSET.search(body, 0, 1024)):
+        charset = named[1].decode()
+    charset = (charset or "utf-8").lower()
+    if charset == "utf-8":
+        text = body.decode("utf-8-sig", "replace")
+        damaged = text.count("\ufffd")
+        if not damaged or 2 * damaged < len(text) - len(text.encode("ascii", "ignore")):
+            return text
+    return decoded(body, _SUPERSETS.get(charset, charset))
+
+
+def rules_for(agent: str, headers: Iterable[str]) -> str:
+    """The X-Robots-Tag headers, without those that name another crawler."""
+    named = ((_CRAWLER.match(header), header) for header in headers)
+    own = agent.partition("/")[0].lower()
+    return ",".join(
+        header[match.end() if match else 0 :]
+        for match, header in named
+        if not match or match[1].lower() == own
+    )
+
+
 def restrict(page: Page, rules: str) -> None:
     """Note the rules of a robots meta tag, or of the header X-Robots-Tag."""
     words = set(rules.lower().replace(",", " ").split())
@@ -72,6 +107,8 @@ def restrict(page: Page, rules: str) -> None:
 
 def read_sitemap(url: str, body: bytes) -> Page | None:
     """None: the body is no sitemap. Raises Unreadable if it is a damaged one."""
+    if url.endswith((".txt", ".txt.gz")) and re.match(rb"\W*https?://", body):
+        return Page("sitemap", absolute(decoded(body, None).splitlines(), url))
     if not re.search(rb"<(\w+:)?(urlset|sitemapindex)\b", body[:4096]):
         return None
     ((root, content),) = read(body.lstrip(), "xml", None).items()

@@ -8,7 +8,9 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from string import punctuation
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 from yarl import URL
 
@@ -19,7 +21,7 @@ from plugins.http.client import Client
 from plugins.http.fetch import REDIRECTS, Request, explained, read_body
 from plugins.http.permit import permitted
 from plugins.web.options import CrawlOptions
-from plugins.web.page import Page, read_html, read_sitemap, restrict
+from plugins.web.page import Page, read_html, read_sitemap, restrict, rules_for
 from plugins.web.urls import absolute, origin_of
 
 if TYPE_CHECKING:
@@ -117,7 +119,10 @@ class Visitor:
                     self._context.metrics.count("unchanged")
                     return known
                 if response.status in REDIRECTS:
-                    return Page("redirect", absolute([response.headers.get("Location", "")], url))
+                    target = quote(
+                        response.headers.get("Location", ""), punctuation, errors="surrogateescape"
+                    )
+                    return Page("redirect", absolute([target], url))
                 self._check(request, response.status, response.headers)
                 if response.status >= 300:
                     return Dropped(
@@ -131,7 +136,7 @@ class Visitor:
         self, url: str, request: Request, response: "aiohttp.ClientResponse", *, start: bool
     ) -> Page | None:
         kind = response.headers.get("Content-Type", "text/html").lower()
-        if not ("html" in kind or (start and ("xml" in kind or url.endswith((".xml", ".gz"))))):
+        if not ("html" in kind or (start and ("xml" in kind or url.endswith((".xml", ".txt", ".gz"))))):
             return None
         body = await read_body(response, request)
         self.bytes += len(body)
@@ -140,8 +145,8 @@ class Visitor:
             page = read_html(url, body, response.charset, self._options.fields)
         if page is not None:
             page.validators = validators(response.headers)
-            if (rules := response.headers.get("X-Robots-Tag")) and page.kind == "html":
-                restrict(page, rules)
+            if (rules := response.headers.getall("X-Robots-Tag", ())) and page.kind == "html":
+                restrict(page, rules_for(self._options.user_agent, rules))
         return page
 
     def _request(self, url: str, more: dict[str, str]) -> Request:

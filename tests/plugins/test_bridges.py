@@ -223,3 +223,17 @@ async def test_nothing_is_committed_if_the_program_fails(bridge: Bridge) -> None
     await sink.write(Batch("", [{"id": 1}], None, 1))
     with pytest.raises(Retryable, match="killed by signal 9"):
         await sink.commit(None, 1)
+
+
+async def test_a_careless_tap(bridge: Bridge) -> None:
+    schema = {"properties": {"id": {"type": None}, "other": {"type": [{}]}}}
+    catalog = json.dumps({"streams": [{"stream": "s", "schema": schema, "metadata": None}]})
+    record = "\ufeff" + json.dumps({"type": "record", "stream": "s", "record": {"id": 1}})
+    script = f"[ $2 = --discover ] && echo '{catalog}' || echo '{record}'"
+    assert ids(await read(await bridge.make(TapSource, script))) == [1]
+
+
+async def test_a_cursor_with_which_the_program_could_not_start_is_not_kept(bridge: Bridge) -> None:
+    source = await bridge.make(ExecSource, config={"print": [{"cursor": "x" * 140_000}]})
+    with pytest.raises(Permanent, match="a cursor of more than 127 KiB"):
+        await read(source)

@@ -256,3 +256,47 @@ async def test_what_is_no_whole_feed_fails(site: Site, body: str) -> None:
     site.pages["/"] = body
     with pytest.raises(Retryable, match="feed"):
         await site.read(FeedCollector, url=site.api.url("/"))
+
+
+@pytest.mark.parametrize(
+    ("charset", "data", "title"),
+    [
+        ("Shift_JIS", "日本①".encode("cp932"), "日本①"),
+        ("iso-8859-1", b"5 \x80", "5 €"),
+        ("utf-8", "Größe".encode() + b"\xc3", "Größe\ufffd"),
+        ("utf-8", "Größe".encode("cp1252"), "Größe"),
+    ],
+)
+def test_a_charset_that_is_not_quite_right(charset: str, data: bytes, title: str) -> None:
+    assert read_html("http://h/", b"<title>%s</title>" % data, charset, {}).fields["title"] == title
+
+
+async def test_a_sitemap_of_text_and_a_refresh_lead_to_pages(site: Site) -> None:
+    site.pages["/map.txt"] = {"text": site.api.url("/c") + "\r\nhttps://other.example/\n"}
+    site.pages["/c"] = """<meta http-equiv="Refresh" content="0; URL='d'">"""
+    assert await site.crawl("/map.txt") == ["/c", "/d"]
+    assert [drop.example for batch in site.batches for drop in batch.dropped] == ["https://other.example/"]
+
+
+async def test_a_loop_of_redirects_is_counted(site: Site) -> None:
+    site.pages = {one: {"status": 302, "headers": {"Location": to}} for one, to in (("/", "/a"), ("/a", "/"))}
+    assert await site.crawl() == []
+    assert [drop.reason for batch in site.batches for drop in batch.dropped] == ["redirect to itself"]
+
+
+@pytest.mark.parametrize(
+    ("rules", "pages"),
+    [("otherbot: noindex", 1), ("collect-node:noindex", 0), ("max-snippet: 5, noindex", 0)],
+)
+async def test_rules_for_another_crawler_do_not_count(site: Site, rules: str, pages: int) -> None:
+    site.pages["/"] = {"text": "", "content_type": "text/html", "headers": {"X-Robots-Tag": rules}}
+    assert len(await site.crawl()) == pages
+
+
+async def test_entries_with_one_id_and_halves_of_characters(site: Site) -> None:
+    titles = ["&#55357;&#xDE00;", "a&#xD800;", "b&#99999999;", "twice", "twice"]
+    items = "".join(f"<item><guid>1</guid><title>{title}</title></item>" for title in titles)
+    site.pages["/"] = f'<rss version="2.0"><channel>{items}</channel></rss>'
+    entries = await site.read(FeedCollector, url=site.api.url("/"))
+    assert [entry["title"] for entry in entries] == ["😀", "a\ufffd", "b\ufffd", "twice"]
+    assert await site.read(FeedCollector, url=site.api.url("/"), since=site.batches[-1].end) == []
