@@ -44,6 +44,15 @@ def places_of(ids: Iterable[str]) -> list[int]:
     return [int(text[-3:], 16) for text in ids]
 
 
+def of_one_batch(ids: list[str]) -> bool:
+    """Whether there are any, and all are ids of the same batch."""
+    first = parse(ids[0]) if ids else None
+    try:
+        return first is not None and ids == ids_in(first.slot, first.batch, places_of(ids))
+    except ValueError:
+        return False
+
+
 def batch_name(digest: bytes) -> str:
     """13 base32 characters (65 bits) from bytes 4 to 13 of a 16-byte digest. Its first four bytes choose the slot."""
     return base64.b32encode(digest[4:14]).decode().lower()[:BATCH_LENGTH]

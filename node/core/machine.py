@@ -236,7 +236,7 @@ class Core:
 
     def _dispatch(self, sender: NodeId, message: Message) -> None:
         match message:
-            case messages.Lease(jobs):
+            case messages.Lease(jobs) | messages.LeaseBundle(jobs):
                 self.executor.lease(sender, jobs, self._now)
             case messages.Revoke(keys, token, drain):
                 self.executor.revoke(keys, token, drain=drain)
@@ -245,6 +245,8 @@ class Core:
             case messages.Reports(reports, credit):
                 self.steward.leasing.credit[sender] = Credit(*credit)
                 self.steward.reports(sender, reports)
+            case messages.Succeeded():
+                self.steward.succeeded(sender, message)
             case messages.Holding(keys):
                 self.steward.leasing.holding(sender, keys)
             case messages.Acknowledged(keys):
@@ -299,8 +301,8 @@ class Core:
             if isinstance(report, Report):
                 self.executor.report(report, now)
                 continue
-            for counts, keys in self.executor.report_bundle(report, now):
-                self.steward.results.succeeded(keys, counts, report.bundle.first.token)
+            for success in self.executor.report_bundle(report, now):
+                self.steward.results.succeeded(self.me, success)
 
     def tick(self, now: float, wall_ms: int) -> None:
         self._clock(now, wall_ms)

@@ -8,7 +8,7 @@ from gossip.member import State
 from gossip.messages import Ack, Nack, Ping, PingRequest, Sync
 from node.config import config
 from node.core.protocol import messages
-from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.jobs import Bundle, Counts, Job, JobKey
 from node.membership.join_server import Hello, Refusal, Welcome
 from node.membership.roster_sync import Entries, Offer
 from node.security.roster import Entry
@@ -66,6 +66,8 @@ SOUND: dict[str, list[bytes]] = {
                 "n", {"r": (True, "f")}, {"a": "1"}, ["s"], {"l": "m"}, "h:1", "1.0", load={"x": 1.0}
             ),
             messages.Lease([_JOB]),
+            messages.LeaseBundle(Bundle(_JOB, {_KEY: b"{}"})),
+            messages.Succeeded([_KEY], Counts(1, 1), (1, "a", 1)),
             messages.Revoke([_KEY], (1, "a", 1)),
             messages.Rates([(_KEY, 2.5)], (1, "a", 1)),
             messages.Reports([], (1, 1)),

@@ -256,7 +256,7 @@ def queues_drain(world: "World") -> None:
             "appends under way": len(replicator._appending),
             "unwritten": len(node.disk.pending),
             "leases": executor.running,
-            "final reports": len(executor._final),
+            "final reports": executor.busy - executor.running,
             "jobs": len(node.runner.jobs),
             "tasks": sum(not work.desired.paused for work in table.tasks.values()),
             "bulk": sum(len(group) for groups in table.bulk.values() for group in groups),

@@ -23,6 +23,8 @@ from state.replication.messages import Send
 from state.replication.replicator import Replicator
 from state.snapshot import Base, Kept
 from tests.sim import faults
+from tests.sim.model import ModelRunner
+from tests.sim.node import SimNode
 from tests.sim.patching import Change, around, changed
 
 Hits = Counter[str]
@@ -47,6 +49,8 @@ REQUIRED = (
     "job waited for its slot's lease", "job stopped before its lease ended",
     "burst of small tasks", "leased in bulk", "bulk lease taken back on death", "task left its bulk",
     "outcomes of a batch", "succeeded in a bundle", "left its bundle",
+    "succeeded in a bundle on another node", "success of a bundle repeated",
+    *(f"member of a bundle: {why}" for why in ("slow", "failed", "stopped", "worker died", "node died")),
 )  # fmt: skip
 """None of these is at zero over many seeds."""
 ENOUGH = 100
@@ -261,14 +265,27 @@ def _of_bulk(hits: Hits) -> list[Change]:
     def take_outcomes(self: BulkGroup, at_ms: int) -> None:
         hits["outcomes of a batch"] += bool(self.outcomes)
 
-    def succeeded(self: Results, keys: list[Any], counts: Any, token: Any) -> None:
-        hits["succeeded in a bundle"] += len(keys)
+    def succeeded(self: Results, sender: Any, success: Any) -> None:
+        hits["succeeded in a bundle"] += len(success.keys)
+        hits["succeeded in a bundle on another node"] += sender != self.table.me
+
+    def own_report(self: Executor, key: Any) -> None:
+        hits["success of a bundle repeated"] += 1
+
+    def leave(self: ModelRunner, key: Any, why: str) -> None:
+        hits[f"member of a bundle: {why}"] += key in self.bundled
+
+    def crash(self: SimNode, *_: Any, **__: Any) -> None:
+        hits["member of a bundle: node died"] += self.up and bool(self.runner.bundled)
 
     def unbundle(self: Executor, bundle: Any, keys: Any = None) -> None:
         hits["left its bundle"] += len(keys or self._bundles[bundle].members)
 
     return [
         _counted(Results, "succeeded", succeeded),
+        _counted(Executor, "_own_report", own_report),
+        _counted(ModelRunner, "_leave_bundle", leave),
+        _counted(SimNode, "crash", crash),
         _counted(Executor, "_unbundle", unbundle),
         around(BulkGroup, "take", take),
         around(BulkGroup, "give_up", give_up),

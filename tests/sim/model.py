@@ -21,6 +21,8 @@ STEP = 0.25
 """Seconds between two commits of a running shard."""
 CHUNK = 7
 """Records a commit in the mean: more where it took longer, so that two executions of a shard cut it at other places."""
+WORKER_DIES = 0.03
+"""The chance that a worker dies between the commit of a member of a bundle and its report."""
 
 NOTHING: Mapping[str, Any] = {}
 
@@ -222,14 +224,18 @@ class ModelRunner:
             self._count(job, position, to)
         else:
             to = self.sink.positions.get(place, start)
-        if to >= end:
+        if job.key in self.bundled and self._compares(job) and self.rng.random() < WORKER_DIES:
+            self._leave_bundle(job.key, "worker died")
+            self.counts[job.key] = Counts()
+            self._open(job)
+        elif to >= end:
             if job.key.kind == "solo":
                 self.sink.publish(place[:2], (place[2],))
             self._end(job, "done", position=to, high=to - 1 if to > start else None)
         elif job.key in self.stopping:
             self._end(job, "stopped", position=to)
         else:
-            self._leave_bundle(job.key)
+            self._leave_bundle(job.key, "slow")
             self.report(self._report(job, "progress", position=to, high=to - 1 if to > start else None))
             self._step(job, to)
 
@@ -258,11 +264,11 @@ class ModelRunner:
             last = bundle not in self.bundled.values()
             self.report(BundleReport(bundle, [(report.counts, [job.key])], report.seconds, last))
         else:
-            self._leave_bundle(job.key)
+            self._leave_bundle(job.key, state)
             self.report(report)
 
-    def _leave_bundle(self, key: JobKey) -> None:
-        """A member that is not ordinary dissolves its bundle."""
+    def _leave_bundle(self, key: JobKey, why: str) -> None:
+        """A member that is not ordinary dissolves its bundle. `why`: for `coverage`."""
         bundle = self.bundled.pop(key, None)
         if bundle is not None:
             self.bundled = {member: other for member, other in self.bundled.items() if other is not bundle}

@@ -187,6 +187,33 @@ def members_leave_a_bundle_without_a_lease() -> list[Change]:
 
 
 @planted
+def successes_of_a_bundle_are_said_once() -> list[Change]:
+    """If the report of a bundle is lost, it is not repeated."""
+    return [(Executor, "_own_report", lambda self, key: None)]
+
+
+@planted
+def one_member_ends_its_whole_bundle() -> list[Change]:
+    """When a member succeeds, all members of its bundle count as succeeded."""
+
+    def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
+        def report_bundle(self: Executor, report: Any, now: float) -> Any:
+            for _, keys in report.done:
+                keys[:] = report.bundle.specs
+            return real(self, report, now)
+
+        return report_bundle
+
+    return [around(Executor, "report_bundle", wrap)]
+
+
+@planted
+def members_of_a_bundle_start_twice() -> list[Change]:
+    """If a member of a bundle is leased again or revoked, the executor does not find it."""
+    return [(Executor, "_held", lambda self, key: self._leases.get(key))]
+
+
+@planted
 def pause_lets_run() -> list[Change]:
     """A pause keeps new leases back and lets those under way go on."""
 

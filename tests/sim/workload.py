@@ -112,7 +112,10 @@ class Workload:
 
     def _small(self, name: str) -> bytes:
         sink = "plain" if self._simple.random() < 0.2 else "model"
-        return spec(self._simple.randint(0, CHUNK), sharded=False, secret=False, name=name, sink=sink)
+        fail = int(self._simple.random() < 0.03)
+        return spec(
+            self._simple.randint(0, CHUNK), fail=fail, sharded=False, secret=False, name=name, sink=sink
+        )
 
     def _submit(
         self, raws: list[bytes], tenant: str, key: str, region: str, through: SimNode | None

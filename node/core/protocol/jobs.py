@@ -94,8 +94,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 class Bundle(msgspec.Struct, frozen=True, array_like=True, eq=False):
     """Solo jobs of one batch that differ only in key and spec. None has limits or secrets.
 
-    A bundle means the same as the list of its jobs, but a `Job` is made only for a member that needs one. A steward
-    leases bundles to its own node alone.
+    A bundle means the same as the list of its jobs, but a `Job` is made only for a member that needs one.
     """
 
     first: Job

@@ -11,7 +11,7 @@ from typing import Annotated, Any, get_args
 
 import msgspec
 
-from node.core.protocol.jobs import Job, JobKey, Report
+from node.core.protocol.jobs import Bundle, Counts, Job, JobKey, Report
 from node.core.protocol.leases import Ask, PlainMap, Promise, Told
 from sharding.slots import REGION
 from state.replication.messages import (
@@ -64,6 +64,24 @@ class Lease(Message, frozen=True, array_like=True):
     """
 
     jobs: list[Job]
+
+
+class LeaseBundle(Message, frozen=True, array_like=True):
+    """Steward -> executor: the same as a Lease of all members. Answer: Succeeded, and Reports for other ends."""
+
+    since = 2
+    bundle: Bundle
+
+
+class Succeeded(Message, frozen=True, array_like=True):
+    """Executor -> steward: these members of one bundle have succeeded, each with these counts. Answer: Acknowledged.
+    Without an answer the executor repeats it as Reports.
+    """
+
+    since = 2
+    keys: list[JobKey]
+    counts: Counts
+    token: tuple[int, str, int]
 
 
 class Revoke(Message, frozen=True, array_like=True):
@@ -190,6 +208,8 @@ AnyMessage = (
     | BasePiece
     | NodeFacts
     | Lease
+    | LeaseBundle
+    | Succeeded
     | Revoke
     | Rates
     | Reports
@@ -288,6 +308,7 @@ __all__ = [
     "Holding",
     "Lease",
     "LeaseAsk",
+    "LeaseBundle",
     "LeaseMaps",
     "LeaseTold",
     "Message",
@@ -299,6 +320,7 @@ __all__ = [
     "Revoke",
     "SlotDigests",
     "Stored",
+    "Succeeded",
     "UnknownKind",
     "decode",
     "encode",

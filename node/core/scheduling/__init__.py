@@ -45,8 +45,8 @@ Leases
 - A lease ends with a final report, with the death of the executor, or when the executor no longer has the job.
 - Executors tell the steward which jobs they have. If a job has no lease any more, because its executor was taken for
   dead, the steward leases it there again, or stops it.
-- A steward leases small tasks to its own node as a `Bundle`. Other nodes get single jobs, and only while this node is
-  busy with slow work: slots spread the small tasks already, and sending one costs more than running it.
+- A steward leases small tasks as a `Bundle`. Other nodes get them only if this node cannot run them, or is busy with
+  slow work: slots spread the small tasks already.
 - Nothing that a steward believes protects the data. The sink's compare-and-set does. A wrong steward only costs time.
 - A task with `on_partition = "pause"` is leased only while the steward holds the slot's majority lease
   (`node.core.quorum`).

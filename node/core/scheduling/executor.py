@@ -10,7 +10,7 @@ duration. That keeps it busy, and a pause still acts quickly. Jobs that publish 
 result is published even while long jobs that wait for their rate limits take all other places.
 
 Bundles. The members of a bundle share one lease. A member gets a lease of its own as soon as anything concerns it
-alone, so all rules above hold for it too.
+alone, so all rules above hold for it too. In the same way members share their final report, until it must be repeated.
 """
 
 import math
@@ -23,7 +23,7 @@ import msgspec
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, Rate, Run, Stop
-from node.core.protocol.jobs import Bundle, BundleReport, Counts, Job, JobKey, Jobs, Report
+from node.core.protocol.jobs import Bundle, BundleReport, Job, JobKey, Jobs, Report
 from node.core.quorum.permit import RunPermits
 from state.replication.messages import Send
 
@@ -75,6 +75,7 @@ class _BundleLease(NamedTuple):
     """`members`: those that have not ended and have no lease of their own."""
 
     members: set[JobKey]
+    owner: NodeId
     at: float
 
 
@@ -102,6 +103,8 @@ class Executor:
         self._leases: dict[JobKey, _Lease] = {}
         self._final: dict[JobKey, tuple[Report, NodeId, float]] = {}
         self._bundles: dict[Bundle, _BundleLease] = {}
+        self._succeeded: dict[JobKey, tuple[messages.Succeeded, NodeId, float]] = {}
+        """As `_final`, for members of bundles."""
         self._quick_until = -math.inf
         self._short = 0
         self._mean = AHEAD / concurrency
@@ -127,7 +130,7 @@ class Executor:
     @property
     def busy(self) -> int:
         """Number of jobs that run, or whose final report is not confirmed yet."""
-        return self.running + len(self._final)
+        return self.running + len(self._final) + len(self._succeeded)
 
     def credit(self) -> Credit:
         """How many more jobs this node would take now."""
@@ -138,7 +141,7 @@ class Executor:
         return Credit(max(0, depth - self._short), max(0, self.concurrency - long))
 
     def lease(self, owner: NodeId, jobs: Jobs, now: float) -> None:
-        if isinstance(jobs, Bundle) and self._lease_bundle(jobs, now):
+        if isinstance(jobs, Bundle) and self._lease_bundle(owner, jobs, now):
             return
         for job in jobs:
             held = self._held(job.key)
@@ -148,6 +151,8 @@ class Executor:
                     self.gate.owned(job.key, owner)
                     self.pace([(job.key, job.rate or 0.0)], job.token)
                 continue
+            if job.key in self._succeeded:
+                self._own_report(job.key)
             final = self._final.get(job.key)
             if final is not None and job.attempt <= final[0].attempt and final[0].state != "stopped":
                 self._queue_report(owner, msgspec.structs.replace(final[0], token=job.token))
@@ -161,13 +166,18 @@ class Executor:
                 self._run.append(job)
         self._begin()
 
-    def _lease_bundle(self, bundle: Bundle, now: float) -> bool:
+    def _lease_bundle(self, owner: NodeId, bundle: Bundle, now: float) -> bool:
         """Take the bundle as a whole. False if a member is known here already."""
         members = set(bundle.specs)
-        known = (self._leases.keys(), self._final.keys(), *(held.members for held in self._bundles.values()))
+        known = (
+            self._leases.keys(),
+            self._final.keys(),
+            self._succeeded.keys(),
+            *(held.members for held in self._bundles.values()),
+        )
         if not all(keys.isdisjoint(members) for keys in known):
             return False
-        self._bundles[bundle] = _BundleLease(members, now)
+        self._bundles[bundle] = _BundleLease(members, owner, now)
         self._short += len(members)
         self._start()  # what was leased before goes first
         self._effects.append(Run(bundle))
@@ -186,9 +196,18 @@ class Executor:
         held = self._bundles[bundle]
         for key in sorted(held.members) if keys is None else keys:
             held.members.remove(key)
-            self._leases[key] = _Lease(bundle.job(key), self.me, held.at)
+            self._leases[key] = _Lease(bundle.job(key), held.owner, held.at)
         if not held.members:
             del self._bundles[bundle]
+
+    def _own_report(self, key: JobKey) -> None:
+        """Give a member that has succeeded a final report of its own."""
+        success, owner, due = self._succeeded.pop(key)
+        self._final[key] = (
+            Report(key=key, state="done", token=success.token, counts=success.counts),
+            owner,
+            due,
+        )
 
     def pace(self, rates: list[tuple[JobKey, float]], token: tuple[int, str, int]) -> None:
         """The steward has changed the rates of these jobs. Has no effect on a job that began without a rate, or has
@@ -250,26 +269,35 @@ class Executor:
             self._final[report.key] = (report, held.owner, now + REPEAT)
         self._queue_report(held.owner, report)
 
-    def report_bundle(self, report: BundleReport, now: float) -> list[tuple[Counts, list[JobKey]]]:
+    def report_bundle(self, report: BundleReport, now: float) -> list[messages.Succeeded]:
         """The runner reports on a bundle. Returns the successes that this node's steward must record at once."""
         bundle, found = report.bundle, []
-        members = self._bundles[bundle].members if bundle in self._bundles else set()
+        members, owner, _ = self._bundles.get(bundle) or _BundleLease(set(), self.me, now)
         for counts, keys in report.done:
             for key in [key for key in keys if key not in members]:
                 self.report(Report(key=key, state="done", token=bundle.first.token, counts=counts), now)
             if together := [key for key in keys if key in members]:
                 members.difference_update(together)
                 self._short -= len(together)
-                found.append((counts, together))
+                found.append(messages.Succeeded(together, counts, bundle.first.token))
         if count := sum(len(keys) for _, keys in report.done):
             self._took(report.seconds / count, count)
-            if report.seconds / count < QUICK:
+            if owner == self.me and report.seconds / count < QUICK:
                 self._quick_until = now + QUICK_FOR
         if report.last and members:
             self._quick_until = -math.inf
         if report.last and bundle in self._bundles:
             self._unbundle(bundle)
-        return found
+        if owner == self.me:
+            return found
+        for success in found:
+            self._send_success(owner, success, now)
+        return []
+
+    def _send_success(self, owner: NodeId, success: messages.Succeeded, now: float) -> None:
+        self._succeeded.update(dict.fromkeys(success.keys, (success, owner, now + REPEAT)))
+        self._effects.append(Send(owner, success))
+        self._outbox.setdefault(owner, [])  # Reports carry the credit
 
     def _took(self, seconds: float, jobs: int = 1) -> None:
         """So many solo jobs took so long each."""
@@ -277,7 +305,8 @@ class Executor:
 
     def acknowledged(self, keys: list[JobKey]) -> None:
         for key in keys:
-            self._final.pop(key, None)
+            if self._succeeded.pop(key, None) is None:
+                self._final.pop(key, None)
 
     def pause(self, *, paused: bool) -> None:
         """Take no more jobs, and stop those under way, so that other nodes run them."""
@@ -302,6 +331,8 @@ class Executor:
             self._effects.append(effect)
         if now >= self._next_repeat:
             self._next_repeat = now + REPEAT / 2
+            for key in [key for key, (_, _, due) in self._succeeded.items() if due <= now]:
+                self._own_report(key)
             for key, (report, owner, due) in list(self._final.items()):
                 if due <= now:
                     to = self._steward_of(key.task) or owner
@@ -324,11 +355,11 @@ class Executor:
 
         If a job's slot has a new steward that has not leased the job yet, both are told.
         """
-        for bundle, shared in list(self._bundles.items()):
-            if now - shared.at > 2 * HOLDING_INTERVAL:  # before the steward takes it for lost
-                self._unbundle(bundle)
         keys: dict[NodeId, list[JobKey]] = {peer: [] for peer in sorted(self._peers)}
-        for key, held in self._leases.items():
+        leases: list[tuple[JobKey, _Lease | _BundleLease]] = [*self._leases.items()]
+        for bundle, shared in self._bundles.items():
+            leases += [(key, shared) for key in bundle.specs if key in shared.members]
+        for key, held in leases:
             if now - held.at > HOLDING_INTERVAL / 2:
                 for steward in dict.fromkeys((held.owner, self._steward_of(key.task) or held.owner)):
                     keys.setdefault(steward, []).append(key)

@@ -141,6 +141,8 @@ class Leasing:
         }
 
     def _credit_of(self, node: NodeId) -> Credit:
+        if node in self.facts and not self.facts[node].collects:
+            return Credit(0, 0)
         return self._executor.credit() if node == self.table.me else self.credit.get(node, Credit(0, 0))
 
     def _spend(self, node: NodeId, *, short: int = 0, long: int = 0) -> None:
@@ -246,9 +248,9 @@ class Leasing:
             return 0
         ledger = self.table.replicator.ledger(group.slot)
         entry = ledger.batches[group.batch]
-        first = ledger.spec(group.batch, group.pending[0])
-        needs = needs_of(effective.decode_spec(first), entry)
-        node = self._node_for_short(needs)
+        if group.needs is None or entry.rivals:
+            group.needs = needs_of(effective.decode_spec(ledger.spec(group.batch, group.pending[0])), entry)
+        node = self._node_for_short(group.needs)
         if node is None:
             return 0
         most = BULK_SHARED if self.table.backlog.contended else BULK_AT_ONCE
@@ -272,7 +274,8 @@ class Leasing:
         bundle = Bundle(first, dict(zip(keys, specs, strict=True)))
         if b'"limits"' in b"".join(specs):
             return [_with_rate(job) for job in bundle]
-        return bundle if node == self.table.me and len(keys) >= MIN_BUNDLE else list(bundle)
+        understood = node == self.table.me or self.table.protocol >= messages.LeaseBundle.since
+        return bundle if understood and len(keys) >= MIN_BUNDLE else list(bundle)
 
     def _serve_work(self, work: LiveTask) -> int:
         run, shard = work.run, work.leasable(self.table.now)
@@ -310,8 +313,10 @@ class Leasing:
     def _lease(self, node: NodeId, jobs: Jobs) -> None:
         if node == self.table.me:
             self._executor.lease(node, jobs, self.table.now)
+        elif isinstance(jobs, Bundle):
+            self.table.effects.append(Send(node, messages.LeaseBundle(jobs)))
         else:
-            self.table.effects.append(Send(node, messages.Lease(list(jobs))))
+            self.table.effects.append(Send(node, messages.Lease(jobs)))
 
     # ---- taking back
 

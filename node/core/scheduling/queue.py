@@ -7,12 +7,13 @@ advances by the jobs it is given, divided by its weight. The tenant whose clock 
 behind the start of the last lease, so idle time earns nothing.
 
 A bulk group is queued as one item. It holds unsharded one-off tasks of one batch and priority, of which nothing but
-the spec is known. Such a task costs one place in a deque until it is leased, and one bit in a bitmap when it is done.
+the spec is known. Such a task costs four bytes until it is leased, and one bit in a bitmap when it is done.
 With the first unusual event (a user's request, a failure, a dead letter) the task leaves the group and becomes a
 `task.LiveTask`.
 """
 
 import math
+from array import array
 from bisect import insort
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -22,6 +23,7 @@ from pyroaring import BitMap
 
 from gossip.identity import NodeId
 from node.core.protocol.jobs import Counts
+from node.core.scheduling.eligibility import Needs
 from state.facts import Group, Outcomes
 
 FIRST = 10
@@ -118,6 +120,10 @@ class Backlog:
     def waiting(self) -> bool:
         """Whether anything is queued and not parked."""
         return bool(self._where)
+
+    @property
+    def parked(self) -> int:
+        return len(self._parked)
 
     def waits(self, tenant: str) -> bool:
         """The same for one tenant."""
@@ -216,12 +222,14 @@ class BulkGroup:
     first = False
     start_by = math.inf
 
-    __slots__ = ("batch", "leased", "outcomes", "pending", "priority", "queued", "slot", "tenant")
+    __slots__ = ("batch", "leased", "needs", "outcomes", "pending", "priority", "queued", "slot", "tenant")
 
     def __init__(self, slot: int, batch: str, tenant: str, priority: int, indices: Iterable[int]) -> None:
         self.slot, self.batch, self.tenant, self.priority = slot, batch, tenant, priority
-        self.pending: deque[int] = deque(indices)
+        self.pending = array("I", indices)
         self.leased: dict[int, tuple[NodeId, float]] = {}
+        self.needs: Needs | None = None
+        """Known after the first attempt to lease."""
         self.outcomes: dict[OutcomeKey, BitMap] = {}
         self.queued = False
 
@@ -233,7 +241,8 @@ class BulkGroup:
         return len(self.pending) + len(self.leased)
 
     def take(self, count: int, node: NodeId, now: float) -> list[int]:
-        taken = [self.pending.popleft() for _ in range(min(count, len(self.pending)))]
+        taken = self.pending[: max(0, count)].tolist()
+        del self.pending[: len(taken)]
         self.leased.update(dict.fromkeys(taken, (node, now)))
         return taken
 
@@ -261,7 +270,7 @@ class BulkGroup:
         lost = [index for index, (holder, _) in self.leased.items() if holder == node]
         for index in lost:
             del self.leased[index]
-        self.pending.extendleft(reversed(lost))
+        self.pending[:0] = array("I", lost)
         return len(lost)
 
     def overdue(self, node: NodeId, before: float, held: set[int]) -> list[int]:
@@ -273,11 +282,11 @@ class BulkGroup:
     def give_back(self, indices: list[int]) -> None:
         for index in indices:
             if self.leased.pop(index, None) is not None:
-                self.pending.appendleft(index)
+                self.pending.insert(0, index)
 
     def drop_done(self, done: BitMap) -> None:
         """Another steward has recorded that these tasks are done."""
-        self.pending = deque(index for index in self.pending if index not in done)
+        self.pending = array("I", [index for index in self.pending if index not in done])
         self.leased = {index: lease for index, lease in self.leased.items() if index not in done}
 
     def ended(self) -> BitMap:

@@ -9,7 +9,7 @@ import msgspec
 from gossip.identity import NodeId
 from node.core.forecast import streams
 from node.core.protocol import messages
-from node.core.protocol.jobs import Counts, JobKey, Report
+from node.core.protocol.jobs import Counts, Report
 from node.core.scheduling.dead_letters import in_facts, left, letters_from, replayed, stored, superseded
 from node.core.scheduling.executor import FINAL
 from node.core.scheduling.queue import BulkGroup
@@ -22,7 +22,6 @@ from node.core.scheduling.task import LiveTask, WorkKey
 from node.schema import Retry
 from plugins.ordering import cursor_after, later
 from sharding.ids import parse, places_of
-from sharding.ownership import Token
 from state import facts as model
 from state import merge
 from state.entries import RunFacts
@@ -82,8 +81,9 @@ class Results:
             return  # a repeated report of an attempt that is already counted
         self._apply(work, run, shard, report)
 
-    def succeeded(self, keys: list[JobKey], counts: Counts, token: Token) -> None:
-        """These members of a bundle have succeeded on this node. The same as a report for each."""
+    def succeeded(self, sender: NodeId, success: messages.Succeeded) -> None:
+        """The same as a report for each member."""
+        keys, counts, token = success.keys, success.counts, success.token
         task, places = parse(keys[0].task), places_of([key.task for key in keys])
         assert task is not None
         groups = self.table.bulk.get((task.slot, task.batch), ())
@@ -93,7 +93,7 @@ class Results:
                 others = {place: key for place, key in others.items() if place not in group.leased}
                 self._settle(group, leased, counts)
         for key in others.values():
-            self.report(self.table.me, Report(key=key, state="done", token=token, counts=counts))
+            self.report(sender, Report(key=key, state="done", token=token, counts=counts))
 
     def _settle(self, group: BulkGroup, indices: list[int], counts: Counts) -> None:
         group.settle(indices, counts)

@@ -17,7 +17,7 @@ from node.core.scheduling.run_start import opened, prepare
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, WorkKey, needs_of
 from node.spec.effective import Kind, bulk_kind, effective
-from sharding.ids import TaskId
+from sharding.ids import TaskId, of_one_batch
 from state import facts as model
 from state import merge
 from state.entries import Batch
@@ -31,6 +31,8 @@ MAX_HANDOVER = 256
 """Slots offered to one node at once."""
 UNPARK_INTERVAL = 0.25
 """Seconds between attempts to lease work that no node could take. Shorter costs more CPU if much work waits."""
+UNPARK_EACH = 0.0001
+"""The same for each parked item, while other nodes run bundles. The attempts then take about a fifth of the time."""
 HANDOVER_INTERVAL = 1.0
 ADOPT_AT_ONCE = 10_000
 """Bulk tasks of new slots that are taken up between two ticks: about 40 ms. A node that took up a million at once would
@@ -130,6 +132,15 @@ class Steward:
         answer = acknowledged(sender, reports)
         if answer is not None:
             self.table.effects.append(answer)
+
+    def succeeded(self, sender: NodeId, success: messages.Succeeded) -> None:
+        """Members of a bundle have succeeded on another node. Parked work may wait for the room that it has now."""
+        if of_one_batch([key.task for key in success.keys]):
+            self.results.succeeded(sender, success)
+            self.table.effects.append(Send(sender, messages.Acknowledged(success.keys)))
+            self._next_unpark = min(
+                self._next_unpark, self.table.now + UNPARK_EACH * self.table.backlog.parked
+            )
 
     def settled(self, write_id: int, level: int) -> None:
         """A write is durable on `level` disks, or the disk was too slow for it (0). Continue runs whose plan is on

@@ -1,9 +1,14 @@
-"""Small tasks that a steward leases to its own node together. Each can still be controlled by itself."""
+"""Small tasks that a steward leases together. Each can still be controlled by itself."""
+
+from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
+from gossip.member import State
+from node.core.protocol import messages
 from node.core.protocol.jobs import Bundle, BundleReport, Counts, JobKey
-from tests.node.core.desk import Desk, member, run_all, settle, spec
+from tests.node.core.desk import Desk, facts_of, member, run_all, settle, spec
 
 
 @pytest.fixture
@@ -110,7 +115,7 @@ def test_other_nodes_help_only_when_bundles_turn_out_slow(dissolved: bool) -> No
     run_all(desks, 3.0)
     desks[0].submit(*[spec()] * 300)
     settle(*desks)
-    other, steward = sorted(desks, key=lambda desk: len(desk.bundles))
+    other, steward = sorted(desks, key=lambda desk: len(desk.core.table.bulk))
     succeed(steward, steward.bundles[0], list(steward.bundles[0].specs))
     for job in other.waiting("solo"):
         other.end(job)
@@ -120,3 +125,92 @@ def test_other_nodes_help_only_when_bundles_turn_out_slow(dissolved: bool) -> No
         succeed(steward, steward.bundles[1], [])
     run_all(desks, 0.1 if dissolved else 1.1)
     assert other.jobs
+
+
+def apart(count: int = 4, *, protocol: int = 2, **facts: Any) -> tuple[Desk, Desk, list[str]]:
+    """A steward that cannot run its tasks, the node that it has sent their lease, and the tasks."""
+    desks = steward, other = Desk("a"), Desk("b")
+    members = member("a"), replace(member("b"), meta=replace(member("b").meta, protocol=protocol))
+    for desk in desks:
+        desk.join(*members)
+    run_all([*desks], 3.0)
+    steward.core.steward.handover(range(8))
+    steward.core.steward.leasing.facts[steward.name] = replace(
+        facts_of(steward.name), **facts or {"collects": False}
+    )
+    return steward, other, steward.submit(*[spec()] * count)
+
+
+@pytest.mark.parametrize("lose", [None, messages.Succeeded, messages.Acknowledged])
+def test_a_bundle_on_another_node_runs_once(lose: type[messages.Message] | None) -> None:
+    steward, other, tasks = apart()
+    settle(steward, other)
+    succeed(other, other.bundles[0], list(other.jobs))
+    settle(steward, other, lose=lose)
+    assert other.core.executor.busy == (4 if lose else 0)
+    run_all([steward, other], 2.0 if lose else 0.0)
+    assert set(map(steward.state, tasks)) == {"succeeded"}
+    assert (len(other.started), other.core.executor.busy) == (4, 0)
+
+
+def test_members_that_are_leased_again_after_their_success_do_not_run() -> None:
+    steward, other, tasks = apart()
+    settle(steward, other)
+    succeed(other, other.bundles[0], list(other.jobs))
+    other.outbox.clear()
+    steward.outbox.append((other.name, messages.LeaseBundle(other.bundles[0])))
+    settle(steward, other)
+    assert (set(map(steward.state, tasks)), len(other.started)) == ({"succeeded"}, 4)
+
+
+def test_a_member_on_another_node_is_cancelled_by_itself() -> None:
+    steward, other, tasks = apart()
+    steward.wish(tasks[0], "cancel")
+    settle(steward, other)
+    one, *others = other.jobs
+    assert other.stops == [(one, False)]
+    succeed(other, other.bundles[0], others)
+    settle(steward, other)
+    assert list(map(steward.state, tasks)) == ["cancelled"] + ["succeeded"] * 3
+
+
+def test_a_lost_bundle_is_leased_again() -> None:
+    steward, other, _ = apart()
+    settle(steward, other, lose=messages.LeaseBundle)
+    assert not other.started
+    run_all([steward, other], 9.0)
+    assert len(other.started) == 4
+
+
+def test_the_bundle_of_a_dead_node_is_leased_again() -> None:
+    steward, _, _ = apart()
+    assert not steward.started
+    steward.join(member("a"), member("b", state=State.DEAD, since=steward.now))
+    steward.step(1.0)
+    assert len(steward.started) == 4
+
+
+@pytest.mark.parametrize(("facts", "seconds"), [({"collects": False}, 0.0), ({"plugins": {}}, 0.01)])
+def test_the_next_bundle_follows_at_once(facts: dict[str, Any], seconds: float) -> None:
+    steward, other, _ = apart(3000, **facts)
+    settle(steward, other)
+    for number in range(3):
+        succeed(other, other.bundles[number], list(other.bundles[number].specs))
+        settle(steward, other)
+        run_all([steward, other], seconds, pace=0.01)
+        assert len(other.bundles) > number + 1
+
+
+def test_an_older_node_gets_single_jobs() -> None:
+    steward, other, _ = apart(protocol=1)
+    settle(steward, other)
+    assert (len(other.started), other.bundles) == (4, [])
+
+
+def test_a_malformed_success_ends_no_task() -> None:
+    steward, other, (task, *_) = apart()
+    for ids in ([], ["x"], [task, "x"], [task, "001"]):
+        keys = [JobKey(one, "0-submit", "solo", "0") for one in ids]
+        other.outbox.append((steward.name, messages.Succeeded(keys, Counts(), (1, "a", 1))))
+    run_all([steward, other], 0.3)
+    assert steward.state(task) == ""
