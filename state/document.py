@@ -44,6 +44,9 @@ class Shape(NamedTuple):
     items: tuple[Item, ...] = ()
 
 
+_EMPTY = Shape(None, 0, 0)
+
+
 class Document:
     """A flat map, merged by Yrs. client_id: a random 53-bit number of this process."""
 
@@ -56,7 +59,7 @@ class Document:
         self._clients: dict[str, tuple[int, int]] = {}
         self._keys: dict[str, set[str]] = {}
         """Keys by author. An author adds a key once and changes it by overwriting its own entry."""
-        self.shape: Shape = inspect(b"\x00\x00")
+        self.shape: Shape = _EMPTY
         """The shape of the last update that was written or merged."""
         self._subscription: Any = None
 
@@ -106,6 +109,11 @@ class Document:
         keys.update(fresh)
         self._clients[author] = (client, shape.first + shape.entries)
 
+    def take_shape(self) -> Shape:
+        """`shape`, which is empty afterwards: it holds a copy of each value of the update."""
+        shape, self.shape = self.shape, _EMPTY
+        return shape
+
     def close(self) -> None:
         """Releases the library's memory. The library and this object refer to each other, which the garbage
         collector cannot see.
@@ -141,7 +149,7 @@ def inspect(update: bytes) -> Shape:
     clients = reader.varint()
     if clients > 1:
         raise Malformed(f"{clients} clients in one update")
-    shape = _structs(reader) if clients else Shape(None, 0, 0)
+    shape = _structs(reader) if clients else _EMPTY
     _deletes(reader, shape)
     if reader.at != reader.end:
         raise Malformed("bytes after the end")

@@ -126,7 +126,7 @@ class Ledger:
         update = holder.document.set(content, author=author)
         holder.bytes += len(update)
         seq = self.heads.get(author, 0) + 1
-        self._resolve(holder.document.shape, segment, seq)
+        self._resolve(holder.document.take_shape(), segment, seq)
         self._advance(author, seq, update)
         return Envelope(VERSION, segment, author, seq, update)
 
@@ -198,7 +198,7 @@ class Ledger:
         holder.document.apply(envelope.update, author=envelope.author)
         self._segments[segment] = holder
         holder.bytes += len(envelope.update)
-        return self._resolve(holder.document.shape, segment, envelope.seq).items()
+        return self._resolve(holder.document.take_shape(), segment, envelope.seq).items()
 
     def _resolve(self, shape: Shape, segment: SegmentId | None, seq: int) -> dict[str, bytes]:
         """Returns the keys and values of an update, and notes which CRDT entry holds a key that may be
