@@ -110,7 +110,7 @@ sim-mutants: $(VENV)/ready
 
 chaos: $(VENV)/ready
 	CHAOS_ROUNDS=20 CHAOS_SECONDS=$(CHAOS_SECONDS) $(BIN)/python -m pytest -q -s \
-		tests/scenarios/test_chaos.py tests/scenarios/test_kill.py tests/scenarios/far_chaos.py
+		tests/scenarios/test_chaos.py tests/scenarios/test_kill.py tests/scenarios/far_chaos.py tests/scenarios/bundle_chaos.py
 
 chaos-figures: $(VENV)/ready
 	$(BIN)/python -m tests.scenarios.figures
