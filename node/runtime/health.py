@@ -106,6 +106,7 @@ class Lateness:
 
 log = get_logger(__name__)
 
+GIVES_UP = "this node gives up its slots"
 CHECK_EVERY = 0.1
 """Seconds between two checks."""
 LATE = 1.0
@@ -259,7 +260,7 @@ class NodeHealth:
             causes.append(Cause("deaf", text, DEAF_FOR, fatal=False))
         reason = self._fitness.check(causes, now, others_fit=fit)
         if reason and not before:
-            log.warning("this node gives up its slots", reason=reason)
+            log.warning(GIVES_UP, reason=reason)
         elif before and not reason:
             log.info("this node takes slots again")
         return self.meta()

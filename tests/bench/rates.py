@@ -7,19 +7,22 @@ import re
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import NamedTuple
 
-import aiohttp
 import psutil
 
 from examples.nodes import COMMAND, FACTS, join_token
 from node.cli.bench_tasks import ended, line
 from node.client.client import Client
+from node.runtime.health import GIVES_UP
 
 COLLECT = Path(sys.executable).with_name("collect")
 PATIENCE = 120.0
@@ -141,53 +144,79 @@ async def run_tasks(urls: Sequence[str], tasks: int, batch: int = 500) -> float:
 
 
 class Restart(NamedTuple):
-    """`memory`: bytes for each pending task. `start`: seconds until the node answers. `late`: the seconds of its
-    slowest answer from then on. `rate`: tasks a second from then on.
+    """`memory`: bytes for each pending task, on the node that has grown most. `start`: seconds until the killed node
+    answers. `rate`: tasks a second from then on. `late`: the seconds of the slowest answer of any node since the kill.
+    `gave_up`: how often a node has given up its slots since then.
     """
 
     memory: float
     start: float
-    late: float
     rate: float
+    late: float
+    gave_up: int
 
 
-def restart(tasks: int) -> Restart:
-    """Kill a node with so many pending tasks, start it again, and let it run them all."""
-    with nodes(1, "local") as (urls, (first,)):
-        folder, empty = Path(first.cwd()).parent, first.memory_info().rss
-        asyncio.run(_pile_up(urls[0], tasks))
-        memory = (first.memory_info().rss - empty) / tasks
-        first.kill()
-        first.wait()
-        killed = time.monotonic()
-        second, url = _start(folder, "n0", "local", ())
+def restart(tasks: int, count: int = 1) -> Restart:
+    """Kill one of `count` nodes with so many pending tasks, start it again, and let the mesh run them all."""
+    with nodes(count, "local") as (urls, processes), ExitStack() as stack:
+        folder, empty = Path(processes[0].cwd()).parent, [one.memory_info().rss for one in processes]
+        asyncio.run(_control(urls, "pause"))
+        asyncio.run(_submit(urls, tasks, 500))
+        memory = max(one.memory_info().rss - was for one, was in zip(processes, empty, strict=True)) / tasks
+        processes[0].kill()
+        processes[0].wait()
+        (folder / "n0.log").unlink()
+        killed, before = time.monotonic(), _gave_up(folder)
+        waits = [stack.enter_context(_probed(url)) for url in urls[1:]]
+        again, urls[0] = _start(folder, "n0", "local", ())
+        stack.callback(_end, [again])
+        started = time.monotonic()
+        waits.append(stack.enter_context(_probed(urls[0])))
+        asyncio.run(_work_off(urls, tasks))
+        rate = tasks / (time.monotonic() - started)
+        return Restart(memory, started - killed, rate, max(map(max, waits)), _gave_up(folder) - before)
+
+
+def _gave_up(folder: Path) -> int:
+    return sum(log.read_bytes().count(GIVES_UP.encode()) for log in folder.glob("*.log"))
+
+
+async def _control(urls: Sequence[str], action: str) -> None:
+    for number, url in enumerate(urls):
+        async with Client([url]) as client:
+            await client.control_node(f"n{number}", action)
+
+
+async def _work_off(urls: Sequence[str], tasks: int) -> None:
+    """The other nodes stay paused until the first node has slots again."""
+    async with Client(urls[:1]) as client:
+        async with asyncio.timeout(PATIENCE):
+            while not any(n.name == "n0" and n.ready and n.slots for n in (await client.cluster()).nodes):
+                await asyncio.sleep(0.5)
+        await _control(urls, "resume")
+        await _until_ended(client, tasks)
+
+
+@contextmanager
+def _probed(url: str) -> Iterator[list[float]]:
+    """The waits for the simplest answer of a node. A long turn of its event loop shows as a long wait."""
+    waits, over = [0.0], threading.Event()
+
+    def probe() -> None:
+        with closing(HTTPConnection(url.removeprefix("http://"), timeout=PATIENCE)) as connection:
+            while not over.wait(0.02):
+                asked = time.monotonic()
+                connection.request("GET", "/healthz")
+                connection.getresponse().read()
+                waits.append(time.monotonic() - asked)
+
+    with ThreadPoolExecutor(1) as threads:
+        probing = threads.submit(probe)
         try:
-            started = time.monotonic()
-            late = asyncio.run(_latest(url, tasks))
-            return Restart(memory, started - killed, late, tasks / (time.monotonic() - started))
+            yield waits
         finally:
-            _end([second])
-
-
-async def _pile_up(url: str, tasks: int) -> None:
-    async with Client([url]) as client:
-        await client.control_node("n0", "pause")
-    await _submit([url], tasks, 500)
-
-
-async def _latest(url: str, tasks: int) -> float:
-    """The longest wait for the simplest answer, until all tasks have ended."""
-    longest = 0.0
-    async with Client([url]) as client, aiohttp.ClientSession() as session:
-        ending = asyncio.create_task(_until_ended(client, tasks))
-        while not ending.done():
-            asked = time.monotonic()
-            async with session.get(f"{url}/healthz") as answer:
-                await answer.read()
-            longest = max(longest, time.monotonic() - asked)
-            await asyncio.sleep(0.02)
-        await ending
-    return longest
+            over.set()
+        probing.result()
 
 
 def _of_tasks(count: int) -> str:
@@ -204,11 +233,11 @@ def _of_records() -> str:
     return f"{seen['rate']}; control {seen['control']}"
 
 
-def _of_restart() -> str:
-    found = restart(1_000_000)
+def _of_restart(count: int) -> str:
+    found = restart(1_000_000, count)
     return (
         f"{found.memory:.0f} bytes a task; back after {found.start:.1f} s; {found.rate:,.0f} tasks/s; "
-        f"slowest answer {found.late * 1000:.0f} ms"
+        f"slowest answer {found.late * 1000:.0f} ms; slots given up {found.gave_up} times"
     )
 
 
@@ -255,7 +284,8 @@ def show() -> None:
         "tasks, 1 node": partial(_of_tasks, 1),
         "tasks, 3 nodes": partial(_of_tasks, 3),
         "CSV to JSONL": _of_records,
-        "kill with 1,000,000 pending": _of_restart,
+        "kill with 1,000,000 pending": partial(_of_restart, 1),
+        "the same, 1 of 3 nodes": partial(_of_restart, 3),
         "idle node": _of_idling,
     }
     quiet = is_quiet()
