@@ -1,10 +1,11 @@
 """Applies later changes to a task, and derives where a run starts and which ranges it collects."""
 
+from collections import OrderedDict
 from typing import Any, NamedTuple
 
 import msgspec
 
-from node.schema import Expect, Limits, PluginTable, Retry, TaskSpec
+from node.schema import Expect, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
 from plugins import ordering
 from state.coverage import Interval, gaps
 from state.facts import Fact, Part, Wish
@@ -39,26 +40,62 @@ class Kind(NamedTuple):
 
 
 decode_brief = msgspec.json.Decoder(Brief).decode
-decode_spec = msgspec.json.Decoder(TaskSpec).decode
+_decode = msgspec.json.Decoder(TaskSpec).decode
+
+REMEMBERED = 256
+"""Specs that stay decoded. That is enough for the submits that wait for a disk at the same time."""
+LARGE = 8192
+"""Bytes. A larger spec is decoded each time, because it may take thirty times its size in memory."""
+_recent = OrderedDict[bytes, TaskSpec]()
+
+
+def decode_spec(raw: bytes) -> TaskSpec:
+    """Callers share the result, so do not change it, and do not give it to a plugin."""
+    return _recent.get(raw) or _keep(raw, _decode(raw))
+
+
+def remember(raw: bytes, checked: TaskSpec) -> None:
+    """Let `decode_spec` answer with what the check has decoded. Options are sorted as they are in `raw`."""
+    if b"null" not in raw:  # it may stand for nan or inf
+        tables = {"source": checked.source, "sink": checked.sink, "transform": checked.transform}
+        fields = msgspec.structs.asdict(checked) | msgspec.to_builtins(tables, order="deterministic")
+        _keep(raw, TaskSpec(**fields))
+
+
+def _keep(raw: bytes, spec: TaskSpec) -> TaskSpec:
+    if len(raw) > LARGE:
+        return spec
+    _recent.pop(raw, None)  # it becomes the newest
+    if len(_recent) >= REMEMBERED:
+        _recent.popitem(last=False)
+    _recent[raw] = spec
+    return spec
 
 
 def bulk_kind(specs: list[bytes]) -> Kind | None:
     """The kind of all these tasks. None if they differ, or if a steward must look after one of them by itself."""
-    briefs, text = [decode_brief(raw) for raw in specs], b"".join(specs)
-    if not briefs or briefs.count(brief := briefs[0]) < len(briefs):
+    if not specs or not _alike(specs):
         return None
+    spec, text = decode_spec(specs[0]), b"".join(specs)
     plain = (
-        brief.schedule is None
-        and brief.mode == "full"
-        and brief.placement is None
-        and brief.expect == Expect()
+        spec.schedule is None
+        and spec.mode == "full"
+        and spec.placement == PlacementSpec()
+        and spec.expect == Expect()
         and b'"secret"' not in text
         and b'"program"' not in text
         and b'"on_partition"' not in text  # the default is left out of the spec
     )
-    sinks = tuple(sink.plugin for sink in brief.sink)
-    transforms = tuple(str(step.get("plugin")) for step in brief.transform)
-    return Kind(brief.priority, brief.source.plugin, sinks, transforms) if plain else None
+    sinks = tuple(str(sink.get("plugin")) for sink in spec.sink)
+    transforms = tuple(str(step.get("plugin")) for step in spec.transform)
+    return Kind(spec.priority, str(spec.source.get("plugin")), sinks, transforms) if plain else None
+
+
+def _alike(specs: list[bytes]) -> bool:
+    if len(specs) == 1:
+        return True
+    briefs = [decode_brief(raw) for raw in specs]
+    return briefs.count(briefs[0]) == len(briefs)
 
 
 def check(fact: Fact) -> None:
@@ -67,8 +104,9 @@ def check(fact: Fact) -> None:
     Raises msgspec.DecodeError, ValueError or RecursionError.
     """
     if isinstance(fact, Part):
+        decode = decode_spec if len(fact.specs) == 1 else _decode
         for spec in set(fact.specs):  # many are equal
-            decode_spec(spec)
+            decode(spec)
     elif isinstance(fact, Wish):
         _check_wish(fact.arguments)
 

@@ -429,5 +429,5 @@ class Leasing:
 
 
 def _with_rate(job: Job) -> Job:
-    limits = effective.decode_brief(job.spec).limits
-    return job if limits is None else msgspec.structs.replace(job, rate=limits.rate)
+    limits = effective.decode_spec(job.spec).limits
+    return job if limits.rate is None else msgspec.structs.replace(job, rate=limits.rate)

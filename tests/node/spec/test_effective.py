@@ -1,9 +1,55 @@
-"""The fields of a spec that decide how its task is queued."""
+"""The fields of a spec that decide how its task is queued, and the specs that stay decoded."""
 
-from node.spec.effective import decode_brief
+from typing import Any
+
+import msgspec
+import pytest
+
+from node.schema import TaskSpec
+from node.spec.check import SpecChecker
+from node.spec.effective import REMEMBERED, decode_brief, decode_spec, remember
+from plugins.registry import Registry
+from tests.node.spec.test_shape import CONTEXT
 
 
 def test_a_placement_is_read() -> None:
     raw = b'{"source":{"plugin":"csv"},"sink":[{"plugin":"jsonl"}],"placement":{"region":"eu","nodes":["a"]}}'
     assert decode_brief(raw).placement == {"region": "eu", "nodes": ["a"]}
     assert decode_brief(b'{"source":{"plugin":"csv"},"sink":[]}').placement is None
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        {"priority": 5, "limits": {}},
+        {"limits": {"rate": "60/m", "timeout": 3}, "retry": {"delay": "1s"}, "schedule": "every 1h"},
+        {"mode": "range", "range": {"to": "2013-04-01", "from": "2013-03-01", "field": "at", "step": "week"}},
+        {"source": {"url": "https://example.org", "plugin": "http", "params": {"b": "1", "a": "2"}}},
+        {
+            "source": {
+                "url": "https://example.org",
+                "plugin": "http",
+                "method": "POST",
+                "body": {"a": float("inf")},
+            }
+        },
+    ],
+)
+def test_a_remembered_spec_is_what_other_nodes_decode(more: dict[str, Any]) -> None:
+    task = {
+        "source": {"plugin": "csv", "path": "https://example.org/a.csv"},
+        "sink": {"plugin": "discard"},
+        **more,
+    }
+    checked = SpecChecker(Registry.installed(), CONTEXT).check_object(task)
+    remember(checked.data, checked.spec)
+    assert repr(decode_spec(checked.data)) == repr(msgspec.json.decode(checked.data, type=TaskSpec))
+
+
+def test_only_recent_specs_stay_decoded() -> None:
+    oldest, *later = (b'{"source":{"n":%d},"sink":[]}' % number for number in range(REMEMBERED + 1))
+    first = decode_spec(oldest)
+    assert decode_spec(oldest) is first
+    for raw in later:
+        decode_spec(raw)
+    assert decode_spec(oldest) is not first
