@@ -6,6 +6,7 @@ versions cannot read it must raise `FORMAT`. An older version then refuses the d
 """
 
 import fcntl
+import functools
 import os
 import re
 import shutil
@@ -64,7 +65,7 @@ class DataDirectory:
         """Bytes free on the directory's disk."""
         return shutil.disk_usage(self.path).free
 
-    @property
+    @functools.cached_property
     def reserve(self) -> int:
         """The node accepts nothing new while fewer bytes than this are free."""
         return min(RESERVE, shutil.disk_usage(self.path).total // 10)

@@ -140,6 +140,8 @@ _OVERWRITE = 0xA8
 """The same with an origin (0x80): the client's own earlier value, which gives parent and key."""
 _BYTES = 116
 """lib0 `Any`: a byte string."""
+_MAX_VARINT = 9
+"""Bytes of a number of 63 bits."""
 MAX_KEYS = 4096
 
 
@@ -169,18 +171,14 @@ class _Reader:
         return self.data[self.at - 1]
 
     def varint(self) -> int:
-        part = self.byte()
-        if part < 0x80:
-            return part
-        value, shift = part & 0x7F, 7
-        while True:
-            part = self.byte()
+        value = shift = 0
+        for part in self.data[self.at : self.at + _MAX_VARINT]:
+            self.at += 1
             value |= (part & 0x7F) << shift
             if part < 0x80:
                 return value
             shift += 7
-            if shift > 56:
-                raise Malformed("number too large")
+        raise Malformed("number too large" if shift == 7 * _MAX_VARINT else "update ends early")
 
     def skip(self) -> bytes:
         size = self.varint()

@@ -396,7 +396,7 @@ class Core:
                     continue
                 if isinstance(effect, Send) and effect.message.since > self.protocol_of(effect.to):
                     continue
-                if isinstance(effect, Settled):
+                if isinstance(effect, Settled) and effect.write_id in self.steward.results.waiting:
                     self.steward.settled(effect.write_id, effect.level)
                     local = True
                 out.append(effect)

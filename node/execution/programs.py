@@ -14,9 +14,9 @@ def environments(config: Config) -> Path:
 
 
 def programs_of(config: Config) -> dict[str, Program]:
-    folder = environments(config)
     return {
-        name: Program(command, str(folder / name / "bin")) for name, command in config.exec.programs.items()
+        name: Program(command, str(environments(config) / name / "bin"))
+        for name, command in config.exec.programs.items()
     }
 
 

@@ -36,6 +36,8 @@ TICK = 0.05
 """Seconds between two ticks of the core. A shorter tick costs an idle node more; a longer tick delays time-outs and
 retries.
 """
+MANY_WRITES = 8
+"""If more writes wait for disks, those of one turn of the loop share their append and their messages."""
 RESEND_BYTES = 4 << 20
 RESEND_MESSAGE = 1 << 20
 
@@ -192,7 +194,10 @@ class CoreDriver:
             return future
         write_id = self.core.write(slot, list(facts), boottime(), wall_ms())
         self._waiters[write_id] = future
-        self.flush()  # at once, for the same reason as in `_appended`
+        if len(self._waiters) > MANY_WRITES:
+            self.flush_soon()
+        else:
+            self.flush()  # at once, for the same reason as in `_appended`
         return future
 
     def start_job(self, job: Job) -> None:

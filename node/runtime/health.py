@@ -6,6 +6,7 @@ is of no use to anybody. If it is only slow, it steps back only while most other
 work stays where it is.
 """
 
+import functools
 import os
 import signal
 from collections.abc import Callable, Iterable
@@ -186,9 +187,7 @@ class NodeHealth:
         live = self._core.ownership.live()
         told = [facts for node, facts in self._core.steward.leasing.facts.items() if node in live]
         present = {secret for facts in told for secret in facts.secrets}
-        programs = {
-            name[len(PROGRAM) :] for facts in told for name in facts.plugins if name.startswith(PROGRAM)
-        }
+        programs = _programs(frozenset().union(*(facts.plugins for facts in told)))
         members = self._core.ownership.members
         regions, voters_in = self._core.ownership.regions.known, self._core.voters_in
         return SpecContext(
@@ -321,6 +320,12 @@ class NodeHealth:
             refused = refuse(507, "disk-full", f"node {name} takes nothing new: {obstacle}; {remedy}")
             refused.retry_after = 5.0
             raise refused
+
+
+@functools.lru_cache(maxsize=1)
+def _programs(plugins: frozenset[str]) -> frozenset[str]:
+    """The programs among what the nodes offer."""
+    return frozenset(name.removeprefix(PROGRAM) for name in plugins if name.startswith(PROGRAM))
 
 
 class StopConditions:

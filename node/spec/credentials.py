@@ -1,7 +1,7 @@
 """Finds credentials that a task holds as plain text. Everybody who may read the task can read them."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
@@ -33,14 +33,11 @@ def warnings(spec: TaskSpec) -> list[str]:
 
 def _credentials(value: Any, place: str) -> Iterator[tuple[str, str]]:
     """(place, what to write instead)"""
-    if isinstance(value, Mapping):
+    if isinstance(value, dict):
+        sensitive = place.endswith((".headers", ".params", ".config"))
         for key, inner in value.items():
             at = f"{place}.{key}"
-            if (
-                place.endswith((".headers", ".params", ".config"))
-                and _NAME.fullmatch(key)
-                and _is_plain(inner)
-            ):
+            if sensitive and _NAME.fullmatch(key) and _is_plain(inner):
                 yield at, '{secret = "NAME"}'
             else:
                 yield from _credentials(inner, at)

@@ -98,6 +98,8 @@ class Problems:
 
     def has_error_at(self, pointer: str) -> bool:
         """Whether a mistake at or below `pointer` was already reported."""
+        if not self.items:
+            return False
         return any(item.pointer == pointer or item.pointer.startswith(pointer + "/") for item in self.items)
 
     def raise_any(self) -> None:

@@ -57,8 +57,8 @@ def _check_voters(spec: TaskSpec, context: SpecContext, problems: Problems) -> N
 
 def drop_defaults(spec: TaskSpec) -> None:
     """Let sections that contain only defaults be the default, so that equal tasks have equal bytes."""
-    for name, default in _DEFAULTS.items():
-        if getattr(spec, name) == default:
+    for (name, default), value in zip(_DEFAULTS.items(), msgspec.structs.astuple(spec), strict=True):
+        if value is not default and value == default:
             setattr(spec, name, default)
 
 

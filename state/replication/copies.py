@@ -179,6 +179,8 @@ class CopyTracker:
         self._answers.append((self._replicator.barrier(), sender, answer))
 
     def appended(self, batch: int) -> None:
+        if not self._answers:
+            return
         ready = [item for item in self._answers if item[0] <= batch]
         self._answers = [item for item in self._answers if item[0] > batch]
         self._effects.extend(Send(sender, answer) for _, sender, answer in ready)

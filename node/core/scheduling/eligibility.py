@@ -89,7 +89,7 @@ def secrets_in(value: Any) -> set[str]:
     if isinstance(value, dict):
         if set(value) == {"secret"} and isinstance(value["secret"], str):
             return {value["secret"]}
-        return {name for item in value.values() for name in secrets_in(item)}
-    if isinstance(value, list):
-        return {name for item in value for name in secrets_in(item)}
-    return set()
+        value = value.values()
+    elif not isinstance(value, list):
+        return set()
+    return {name for item in value if type(item) in (dict, list) for name in secrets_in(item)}
