@@ -12,7 +12,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from node.api.connections import CONNECTIONS
+from node.api.connections import CONNECTIONS, FREE
 from node.api.route import TOML, own_tenant
 from node.problems import bad_parameter, invalid, refuse
 from node.schema import Limits, Retry, Seconds
@@ -35,6 +35,8 @@ _TRUE = {"true": True, "1": True, "false": False, "0": False}
 
 async def read_body(request: web.Request) -> bytes:
     """The whole body, within the application's size limit."""
+    if request.content.is_eof() and request.content.total_bytes <= FREE:
+        return request.content.read_nowait()  # it has come with the headers
     body = bytearray()
     try:
         with request.app[CONNECTIONS].body() as held:
@@ -130,10 +132,13 @@ def if_match(request: web.Request) -> int | None:
 
 def idempotency_key(request: web.Request) -> str:
     """The request's key; one is made where the client sent none."""
+    return given_key(request) or uuid.uuid4().hex
+
+
+def given_key(request: web.Request) -> str | None:
+    """The Idempotency-Key that the client sent."""
     key = request.headers.get("Idempotency-Key")
-    if key is None:
-        return uuid.uuid4().hex
-    if not _KEY.fullmatch(key):
+    if key is not None and not _KEY.fullmatch(key):
         raise bad_parameter("Idempotency-Key", "must be 1 to 128 visible ASCII characters")
     return key
 

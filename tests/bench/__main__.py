@@ -6,6 +6,7 @@ import sys
 import tomllib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import Any
 
 import structlog
 
@@ -15,16 +16,21 @@ from tests.bench import counts, rates, ratios
 LIMITS: dict[str, float] = tomllib.loads(Path(__file__).with_name("limits.toml").read_text())
 SLACK = 1.03
 GROUPS = ("counts", "ratios", "rates")
-LOADS = {"1 node": (1, 500, 10), "3 nodes": (3, 500, 10), "1 task a POST": (1, 1, 200)}
-"""Nodes, tasks in a request, requests."""
+LOADS: dict[str, dict[str, Any]] = {
+    "1 node": {"nodes": 1, "batch": 500, "requests": 10},
+    "3 nodes": {"nodes": 3, "batch": 500, "requests": 10},
+    "1 task a POST": {"nodes": 1, "batch": 1, "requests": 200},
+    "32 POSTs, keys": {"nodes": 1, "batch": 1, "requests": 6, "clients": 32},
+    "32 POSTs, no keys": {"nodes": 1, "batch": 1, "requests": 10, "clients": 32, "keys": False},
+}
 
 Figure = tuple[str, float, str]
 """Name, value, remark."""
 
 
 def counted() -> Iterator[Figure]:
-    for load, (nodes, batch, requests) in LOADS.items():
-        found = asyncio.run(counts.of_tasks(nodes=nodes, batch=batch, requests=requests))
+    for load, arguments in LOADS.items():
+        found = asyncio.run(counts.of_tasks(**arguments))
         yield from ((f"{load}: {name}", value, "") for name, value in found.items() if value)
     for what, measure, few, many in (
         ("shard", counts.of_shards, 1000, 100_000),

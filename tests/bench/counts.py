@@ -12,8 +12,9 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, nullcontext
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
 
 from node.app import App
@@ -67,41 +68,80 @@ def _succeeded(apps: Sequence[App]) -> int:
     return sum(app.core.steward.results.counters.runs["default", "succeeded"] for app in apps)
 
 
-def _submit(apps: Sequence[App], requests: range, batch: int) -> None:
-    """Send each request when the tasks of the one before have succeeded, and that is on disk."""
-    path, media = ("/v1/tasks/batch", "x-ndjson") if batch > 1 else ("/v1/tasks", "json")
-    token = apps[0].api_token.path.read_text().strip()
-    headers = {"Authorization": f"Bearer {token}", "Content-Type": f"application/{media}"}
-    with closing(http.client.HTTPConnection(apps[0].url.removeprefix("http://"), timeout=PATIENCE)) as client:
-        for number in requests:
-            total, end = (number + 1) * batch, time.perf_counter() + PATIENCE
-            body = b"\n".join(map(line, range(total - batch, total)))
-            client.request("POST", path, body, {**headers, "Idempotency-Key": f"request-{number}"})
-            answer = client.getresponse()
-            text = answer.read()
-            assert answer.status < 300, text
+class _Clients:
+    """Connections to the first node. Their requests all arrive in the same turn of the loop, as at a busy node.
+
+    `keys`: whether they send an Idempotency-Key.
+    """
+
+    def __init__(self, apps: Sequence[App], batch: int, count: int, *, keys: bool) -> None:
+        self._keys = keys
+        self._apps, self._batch, self._loop, self._sent = apps, batch, asyncio.get_running_loop(), 0
+        self._path, media = ("/v1/tasks/batch", "x-ndjson") if batch > 1 else ("/v1/tasks", "json")
+        token, address = apps[0].api_token.path.read_text().strip(), apps[0].url.removeprefix("http://")
+        self._headers = {"Authorization": f"Bearer {token}", "Content-Type": f"application/{media}"}
+        self._clients = [http.client.HTTPConnection(address, timeout=PATIENCE) for _ in range(count)]
+
+    def submit(self, rounds: int) -> None:
+        """Begin each round when the tasks of the one before have succeeded, and that is on disk."""
+        for _ in range(rounds):
+            with self._loop_held() if len(self._clients) > 1 else nullcontext():
+                for client in self._clients:
+                    self._send(client)
+            for client in self._clients:
+                answer = client.getresponse()
+                text = answer.read()
+                assert answer.status < 300, text
+            apps, total, end = self._apps, self._sent * self._batch, time.perf_counter() + PATIENCE
             while _succeeded(apps) < total or any(app.core.replicator.unsettled for app in apps):
                 assert time.perf_counter() < end, f"{_succeeded(apps)} of {total} tasks have succeeded"
                 time.sleep(0.002)
+
+    def _send(self, client: http.client.HTTPConnection) -> None:
+        body = b"\n".join(map(line, range(self._sent * self._batch, (self._sent + 1) * self._batch)))
+        key = {"Idempotency-Key": f"request-{self._sent}"} if self._keys else {}
+        client.request("POST", self._path, body, self._headers | key)
+        self._sent += 1
+
+    @contextmanager
+    def _loop_held(self) -> Iterator[None]:
+        held, free = SimpleQueue[None](), SimpleQueue[None]()
+
+        def hold() -> None:
+            held.put(None)
+            free.get()
+
+        self._loop.call_soon_threadsafe(hold)
+        held.get()
+        try:
+            yield
+        finally:
+            free.put(None)
+
+    def close(self) -> None:
+        for client in self._clients:
+            client.close()
 
 
 def _calls(profile: cProfile.Profile) -> int:
     return sum(entry.callcount for entry in profile.getstats())
 
 
-async def of_tasks(*, nodes: int, batch: int, requests: int) -> dict[str, float]:
-    """The sums of all nodes. `batch`: tasks in a request."""
-    seen, tasks, warm = Counter[str](), batch * requests, WARM * nodes
+async def of_tasks(
+    *, nodes: int, batch: int, requests: int, clients: int = 1, keys: bool = True
+) -> dict[str, float]:
+    """The sums of all nodes. `batch`: tasks in a request. `requests`: of each client."""
+    seen, tasks = Counter[str](), batch * requests * clients
     tallies = (
         _tallied(seen, Log, "sync", lambda _: {"syncs": 1}),
         _tallied(seen, Log, "append", lambda _, some: {"records": len(some), "bytes": sum(map(len, some))}),
         _tallied(seen, CoreDriver, "send", lambda *_: {"messages": 1}),
     )
     async with _mesh(nodes) as apps:
-        with _clocks_stopped():
-            await asyncio.to_thread(_submit, apps, range(warm), batch)
+        with _clocks_stopped(), closing(_Clients(apps, batch, clients, keys=keys)) as senders:
+            await asyncio.to_thread(senders.submit, WARM * nodes)
             with changed(*tallies), cProfile.Profile() as profile:
-                await asyncio.to_thread(_submit, apps, range(warm, warm + requests), batch)
+                await asyncio.to_thread(senders.submit, requests)
     return {
         "calls a task": _calls(profile) / tasks,
         "log bytes a task": seen["bytes"] / tasks,

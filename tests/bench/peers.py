@@ -19,6 +19,7 @@ from tests.servers import program, run_redis, running
 
 PAGE = Path(__file__).parents[2] / "docs" / "performance.md"
 TABLE = re.compile(r"(?<=<!-- make bench-peers -->\n).*?(?=<!-- end -->)", re.DOTALL)
+CLIENTS = 64
 Server = Callable[[Path], AbstractContextManager[str]]
 
 
@@ -65,6 +66,12 @@ def of_nodes(count: int, batch: int = 500) -> float:
         return asyncio.run(rates.run_tasks(urls, min(200_000, 2000 * batch), batch))
 
 
+def of_single_posts() -> float:
+    with rates.nodes(1, "local") as ((url,), _):
+        asyncio.run(rates.post_tasks(url, 500, CLIENTS))
+        return asyncio.run(rates.post_tasks(url, 15_000, CLIENTS))
+
+
 def plot(panels: dict[str, dict[int, float]]) -> str:
     """An SVG with bars of tasks a second, and a panel for each title."""
     most = max(rate for bars in panels.values() for rate in bars.values())
@@ -100,7 +107,8 @@ def main() -> None:
     rows += [
         ("1 node, 500 tasks a request", "synced", by_nodes[1]),
         ("3 nodes with 3 copies, 500 tasks a request", "synced by 2 nodes", by_nodes[3]),
-        ("1 node, 1 task a request", "synced", by_batch[1]),
+        (f"1 node, 1 task a request, {CLIENTS} clients without keys", "synced", of_single_posts()),
+        (f"1 node, 1 task a request, {rates.CONNECTIONS} clients with keys", "synced", by_batch[1]),
     ]
     noise = (
         "" if quiet and rates.is_quiet() else " Other programs were busy, so the rates are not comparable."

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import psutil
+from aiohttp import ClientSession
 
 from examples.nodes import COMMAND, FACTS, join_token
 from node.cli.bench_tasks import ended, line
@@ -139,6 +140,22 @@ async def run_tasks(urls: Sequence[str], tasks: int, batch: int = 500) -> float:
     async with Client(urls) as client:
         before = ended(await client.cluster())
         began = await _submit(urls, tasks, batch)
+        await _until_ended(client, before + tasks)
+    return tasks / (time.monotonic() - began)
+
+
+async def post_tasks(url: str, tasks: int, clients: int) -> float:
+    """As `run_tasks`, but each task is a `POST /v1/tasks` without an Idempotency-Key."""
+    bodies = map(line, range(tasks))
+
+    async def send(http: ClientSession) -> None:
+        for body in bodies:
+            async with http.post("/v1/tasks", data=body, raise_for_status=True) as response:
+                await response.read()
+
+    async with Client([url]) as client, ClientSession(url, headers=client._headers) as http:
+        before, began = ended(await client.cluster()), time.monotonic()
+        await asyncio.gather(*(send(http) for _ in range(clients)))
         await _until_ended(client, before + tasks)
     return tasks / (time.monotonic() - began)
 

@@ -21,4 +21,4 @@ def test_a_task_takes_few_calls() -> None:
     )
     in_bulk, alone = map(float, printed.splitlines()[-1].split())
     assert in_bulk < 120
-    assert alone < 5000
+    assert alone < 4500

@@ -3,6 +3,7 @@
 routes.py        /v1/tasks
 bulk_routes.py   /v1/tasks/batch
 router.py        chooses the replica that answers
+group_commit.py  stores single submits that arrive together as one batch
 home_region.py   chooses the region of a new task
 roots.py         finds the folders that a task uses
 plan.py          says what a submit would do

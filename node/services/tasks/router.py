@@ -7,6 +7,7 @@ others are asked at once: a replica may have heard of it already.
 
 import asyncio
 import contextlib
+import uuid
 from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -15,6 +16,7 @@ import msgspec
 
 from gossip.identity import NodeId
 from node.core import user_facts
+from node.core.user_facts import Submission
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer, Operation, Routes, at_once
 from node.runtime.quotas import over_quota
@@ -34,6 +36,7 @@ from node.schema import (
 from node.service import Host
 from node.services.tasks.control import Controls
 from node.services.tasks.export import Exporter, exported
+from node.services.tasks.group_commit import SINCE, GroupCommit, Terms, may_join, member_of
 from node.services.tasks.home_region import HomeRegions, LatencyProbe, NearestRegions
 from node.services.tasks.order import ordered
 from node.services.tasks.read import TaskReads, why
@@ -41,6 +44,7 @@ from node.services.tasks.roots import TaskRoots
 from node.services.tasks.submit import Submits
 from node.services.tasks.write import TaskWrites
 from node.spec.check import Checked, SpecChecker
+from node.spec.effective import remember
 from sharding.ids import TaskId, parse
 from sharding.slots import region_of, shown
 
@@ -55,9 +59,10 @@ ONLY_HOME = frozenset({"needs", "task-history"})
 
 class Submitted(msgspec.Struct, kw_only=True):
     """`ids`: in the order of the specs. `created`: False if the tasks existed already. `tasks`: those of a single spec,
-    or of `sinks`.
+    or of `sinks`. `key`: with it the request can be sent again.
     """
 
+    key: str
     ids: list[str]
     created: bool
     durability: int
@@ -90,6 +95,7 @@ class TaskRouter:
         self.roots = TaskRoots(host.core, host.registry, host.health)
         self._reads = TaskReads(host.core, host.driver.compactor)
         self._writes = TaskWrites(host.driver, host.health.check_intake)
+        self._groups = GroupCommit(self._write_group)
 
     def operations(self) -> Mapping[str, Operation]:
         """What other nodes may ask of this node."""
@@ -97,6 +103,7 @@ class TaskRouter:
         submits = Submits(self._writes)
         return {
             "submit": submits.submit,
+            "submitted": partial(submits.submitted, reads),
             "control": controls.control,
             "belongs": reads.belongs,
             "task": reads.task,
@@ -136,7 +143,7 @@ class TaskRouter:
         silent = False
         for some in [nodes[n : n + 1] for n in range(len(nodes))] if write else [nodes[:1], nodes[1:]]:
             questions = (self._rpc.call(node, operation, arguments, timeout=timeout) for node in some)
-            async with at_once(*questions) as answers:
+            async with contextlib.nullcontext(questions) if write else at_once(*questions) as answers:
                 for answer in answers:
                     try:
                         return await answer
@@ -218,40 +225,84 @@ class TaskRouter:
     # ---- submit and change
 
     async def submit(
-        self, specs: Sequence[Checked], *, key: str, durability: int | None, force: bool = False
+        self, specs: Sequence[Checked], *, key: str | None, durability: int | None, force: bool = False
     ) -> Submitted:
         """Create tasks of one tenant, all in one slot: one with a name, one for each of its `sinks`, or up to
-        GROUP_LINES without a name.
+        GROUP_LINES without a name. `key`: None if the client has sent none.
         """
         tenant, datas = specs[0].tenant, await self.admit(specs)
+        if len(specs) == 1:
+            remember(datas[0], specs[0].spec)
         roots = self.roots.used_by(specs)
         region = await self.home_regions.home(specs, self.ask_slot, tied=self.roots.tied(roots))
-        place = partial(user_facts.group, tenant=tenant, key=key, region=region, slots=self.core.config.slots)
-        if specs[0].name is None:
-            groups = place(datas)
+        terms = Terms(tenant, region, tuple(roots.items()), durability, force)
+        joins = len(specs) == 1 and may_join(specs[0])
+        if joins and key is None and self.core.protocol >= SINCE:
+            self._host.quotas.reserve(tenant, 1)
+            key, answer = await self._groups.join(terms, datas[0])
+            return self._submitted(key, answer, specs)
+        key = key or uuid.uuid4().hex
+        if specs[0].name is not None:
+            groups = [group for one in specs for group in self._place(terms, key, [one.data], one.name)]
+        elif (member := member_of(key)) and (answer := await self._find_member(terms, *member, datas[0])):
+            return self._submitted(key, answer, specs)
         else:
-            groups = [group for one in specs for group in place([one.data], name=one.name)]
+            groups = self._place(terms, key, datas)
+        answer = await self._write(terms, key, groups, reserved=await self._reserve(tenant, groups))
+        return self._submitted(key, answer, specs, [task for group in groups for task in group.ids])
+
+    def _place(self, terms: Terms, key: str, specs: list[bytes], name: str | None = None) -> list[Submission]:
+        slots = self.core.config.slots
+        return user_facts.group(
+            specs, tenant=terms.tenant, key=key, region=terms.region, name=name, slots=slots
+        )
+
+    async def _write(
+        self, terms: Terms, key: str, groups: list[Submission], *, reserved: int, each: bool = False
+    ) -> Any:
+        """The answer of `Submits.submit`. The quotas get `reserved` tasks back if none was created."""
         arguments: dict[str, Any] = {
-            "tenant": tenant, "key": key, "durability": durability, "force": force,
-            "origin": self.core.me, "roots": roots, "submissions": groups,
+            "tenant": terms.tenant, "key": key, "durability": terms.durability, "force": terms.force,
+            "origin": self.core.me, "roots": dict(terms.roots), "submissions": groups, "each": each,
         }  # fmt: skip
-        reserved = await self._reserve(tenant, groups)
         try:
             answer = await self.ask_slot(groups[0].slot, "submit", arguments, write=True)
         except Refused as refused:
-            self._host.quotas.release(tenant, 0 if refused.problem.state_changed else reserved)
+            self._host.quotas.release(terms.tenant, 0 if refused.problem.state_changed else reserved)
             raise
         if not answer["created"]:
-            self._host.quotas.release(tenant, reserved)
+            self._host.quotas.release(terms.tenant, reserved)
+        return answer
+
+    async def _write_group(self, terms: Terms, key: str, specs: list[bytes]) -> Any:
+        return await self._write(terms, key, self._place(terms, key, specs), reserved=len(specs), each=True)
+
+    async def _find_member(self, terms: Terms, key: str, place: int, spec: bytes) -> Any:
+        """The answer to a member of the group with this key that is sent again. None if no replica knows it."""
+        (group,) = self._place(terms, key, [spec])
+        task = TaskId(group.slot, group.batch, place)
+        arguments = {"id": str(task), "spec": spec, "durability": terms.durability}
+        try:
+            return await self.ask_slot(task.slot, "submitted", arguments)
+        except Refused as refused:
+            if refused.problem.status != 404:
+                raise
+        return None
+
+    def _submitted(
+        self, key: str, answer: Any, specs: Sequence[Checked], ids: list[str] | None = None
+    ) -> Submitted:
         told = zip(answer["tasks"], specs, strict=False)
+        tasks = [self._task(task, checked.spec) for task, checked in told if task]
         return Submitted(
-            ids=[task for group in groups for task in group.ids],
+            key=key,
+            ids=ids or [tasks[0].id],
             created=answer["created"],
             durability=answer["level"],
-            tasks=[self._task(task, checked.spec) for task, checked in told if task],
+            tasks=tasks,
         )
 
-    async def _reserve(self, tenant: str, groups: Sequence[user_facts.Submission]) -> int:
+    async def _reserve(self, tenant: str, groups: Sequence[Submission]) -> int:
         """Count the tasks against the quotas, and return their number. A request that is sent again passes for free."""
         count = sum(len(group.ids) for group in groups)
         try:

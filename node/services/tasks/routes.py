@@ -21,6 +21,7 @@ from node.api.request import (
     check_parameters,
     decode_task,
     given,
+    given_key,
     idempotency_key,
     if_match,
     parameter_flag,
@@ -78,7 +79,7 @@ async def create(request: web.Request) -> web.Response:
     task for each, all of which are created, or none.
     """
     check_parameters(request, "durability", "force")
-    key, value = idempotency_key(request), decode_task(request, await read_body(request))
+    key, value = given_key(request), decode_task(request, await read_body(request))
     with refused_if_invalid():
         specs = part(request, TaskRouter).checker(own_tenant(request)).check_file(value)
     submitted = await part(request, TaskRouter).submit(
@@ -87,7 +88,7 @@ async def create(request: web.Request) -> web.Response:
         durability=parameter_int(request, "durability", low=1, high=2),
         force=parameter_flag(request, "force"),
     )
-    status, headers = 201 if submitted.created else 200, {"Idempotency-Key": key}
+    status, headers = 201 if submitted.created else 200, {"Idempotency-Key": submitted.key}
     headers["X-Collect-Durability"] = str(submitted.durability)
     if "sinks" in value:
         return json_answer(submitted.tasks, status=status, headers=headers)

@@ -10,7 +10,7 @@ from node.core.task_view import TaskReader
 from node.core.user_facts import FactOf, Origin, Submission
 from node.problems import Refused, refuse
 from node.schema import TERMINAL, ProblemItem, TaskSpec
-from node.services.tasks.read import plain
+from node.services.tasks.read import TaskReads, plain
 from node.services.tasks.write import TaskWrites, require_disks, run_name
 from node.spec.difference import differences
 from node.spec.effective import decode_spec
@@ -31,6 +31,7 @@ class Submits:
         """Create all groups of tasks in one slot, or none. The same request again changes nothing.
 
         Answers `{created, level, tasks}`: the number of disks, and the task of each group that is a single task.
+        With `each`, it answers all tasks of larger groups too.
         """
         self.writes.check_intake()
         submissions = msgspec.convert(arguments["submissions"], list[Submission], builtin_types=(bytes,))
@@ -50,20 +51,32 @@ class Submits:
             entry = ledger.batches.get(submission.batch)
             if entry is not None and entry.content != submission.content:
                 raise _outrun(submission)
-        return {"created": created or bool(new), "level": level, "tasks": list(map(self._task, submissions))}
+        tasks = [
+            plain(self._reader(slot, submission.batch, place).task())
+            for submission in submissions
+            if len(submission.ids) == 1 or arguments.get("each")
+            for place in range(len(submission.ids))
+        ]
+        return {"created": created or bool(new), "level": level, "tasks": tasks}
+
+    async def submitted(self, reads: TaskReads, arguments: dict[str, Any]) -> Any:
+        """The answer of `submit` for one task of a batch that is sent again. Raises Refused 404 if it is unknown."""
+        reader = reads.known(arguments["id"])
+        if reader.raw != arguments["spec"]:
+            raise _key_reused()
+        level = self._disks(reader.id.slot, arguments["durability"])
+        return {"created": False, "level": level, "tasks": [plain(reader.task())]}
 
     async def _write(self, submissions: list[Submission], facts: list[FactOf], durability: int | None) -> int:
         """The number of disks that have the tasks. Without facts they were there already."""
         slot = submissions[0].slot
         if facts:
             return await self.writes.write(slot, facts, durability=durability)
-        level = require_disks(1 + len(self.core.replicator.peers(slot)), durability)
-        return 1 if submissions[0].name else min(2, level)
+        level = self._disks(slot, durability)
+        return 1 if submissions[0].name else level
 
-    def _task(self, submission: Submission) -> Any:
-        if len(submission.ids) > 1:
-            return None
-        return plain(self._reader(submission.slot, submission.batch).task())
+    def _disks(self, slot: int, durability: int | None) -> int:
+        return min(2, require_disks(1 + len(self.core.replicator.peers(slot)), durability))
 
     def _facts_of(self, submission: Submission, arguments: dict[str, Any]) -> list[FactOf]:
         """The facts that create the tasks."""
@@ -91,8 +104,8 @@ class Submits:
             if taken and entry.tenant == tenant and not self._reader(slot, batch).desired.deleted:
                 raise name_taken(name, several=bool(several))
 
-    def _reader(self, slot: int, batch: str) -> TaskReader:
-        return TaskReader(self.core, TaskId(slot, batch, 0), wall_ms())
+    def _reader(self, slot: int, batch: str, place: int = 0) -> TaskReader:
+        return TaskReader(self.core, TaskId(slot, batch, place), wall_ms())
 
     def _again(
         self, ledger: Ledger, entry: Batch, submission: Submission, arguments: dict[str, Any]
@@ -144,9 +157,13 @@ def _outrun(submission: Submission) -> Refused:
     other while it waits for the second disk. If it learns of it later, the task's `warnings` say so.
     """
     if submission.name is None:
-        return refuse(409, "key-reused", "this Idempotency-Key was used for another request; use a new key")
+        return _key_reused()
     detail = f"task {submission.name} was submitted with another spec at the same time; read it, and change it with PUT"
     return refuse(409, "other-spec", detail)
+
+
+def _key_reused() -> Refused:
+    return refuse(409, "key-reused", "this Idempotency-Key was used for another request; use a new key")
 
 
 def name_taken(name: str, *, several: bool) -> Refused:

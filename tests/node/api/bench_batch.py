@@ -26,7 +26,9 @@ LINES = 100_000
 
 async def forget(_: TaskRouter, specs: Sequence[Checked], *, key: str, **_more: Any) -> Submitted:
     """Accept everything and store nothing."""
-    return Submitted(ids=[f"{key}/{index}" for index in range(len(specs))], created=True, durability=2)
+    return Submitted(
+        key="", ids=[f"{key}/{index}" for index in range(len(specs))], created=True, durability=2
+    )
 
 
 def line(number: int) -> bytes:

@@ -62,6 +62,22 @@ async def test_the_same_key_is_the_same_task(client: Client, http: ClientSession
     assert (await client.submit(GOOD)).id != first.id
 
 
+async def test_the_key_of_an_answer_repeats_the_request(http: ClientSession) -> None:
+    async def post(records: int, headers: dict[str, str]) -> tuple[int, str, str]:
+        task = {
+            "source": {"plugin": "bench", "records": records},
+            "sink": {"plugin": "discard"},
+            "tenant": "keys",
+        }
+        async with http.post("/v1/tasks", json=task, headers=headers) as response:
+            return response.status, response.headers["Location"], response.headers["Idempotency-Key"]
+
+    answers = await asyncio.gather(*(post(records, {}) for records in range(1, 9)))
+    assert len({location for status, location, _ in answers if status == 201}) == 8
+    for records, (_, location, key) in enumerate(answers, 1):
+        assert await post(records, {"Idempotency-Key": key}) == (200, location, key)
+
+
 async def test_a_named_task_is_found_by_name_and_keeps_its_spec(client: Client) -> None:
     named = {**GOOD, "name": "mine", "tenant": "found"}
     made = await client.submit(named)

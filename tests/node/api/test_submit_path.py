@@ -1,0 +1,82 @@
+"""The way of one task from the request to its end: two decodes of its spec, and one question to a replica."""
+
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import msgspec
+import pytest
+from aiohttp import ClientSession
+
+from node.runtime.calls import Routes
+from node.schema import TaskSpec
+from node.spec import effective
+from node.spec.check import parse_json
+from tests.node.running import RunningNode, ready
+from tests.node.transport.kit import until
+
+
+class Steps:
+    """Sees every call on the loop of a node, so a new decoder anywhere is counted too.
+
+    `decodes`: the file of each call that decodes a spec. `questions`: the operations that replicas are asked for.
+    """
+
+    def __init__(self) -> None:
+        self.decodes: list[str] = []
+        self.questions: list[str] = []
+
+    def __call__(self, frame: FrameType, event: str, called: Any) -> None:
+        if event == "c_call" and (frame.f_code is parse_json.__code__ or _decodes_a_spec(called)):
+            self.decodes.append("/".join(Path(frame.f_code.co_filename).parts[-2:]))
+        elif event == "call" and frame.f_code is Routes.replicas.__code__ and frame.f_back:
+            self.questions.append(frame.f_back.f_locals.get("operation", ""))
+
+
+def _decodes_a_spec(called: Any) -> bool:
+    owner = getattr(called, "__self__", None)
+    return isinstance(owner, msgspec.json.Decoder) and owner.type in (TaskSpec, effective.Brief)
+
+
+async def watch(steps: Steps | None) -> None:
+    sys.setprofile(steps)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    """Without the tasks of other tests."""
+    with closing(RunningNode(tmp_path_factory.mktemp("node"))) as made, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            effective, "REMEMBERED", 1 << 20
+        )  # other nodes in this process would push its specs out
+        made.run(ready(made.app))
+        yield made
+
+
+@pytest.mark.parametrize(
+    ("more", "headers"),
+    [
+        ({}, {}),
+        ({"priority": 7}, {"Idempotency-Key": "mine"}),
+        ({"name": "limited", "limits": {"rate": "1000/s"}}, {}),
+        ({"name": "live", "expect": {"deadline": "1h"}}, {}),
+    ],
+)
+async def test_two_decodes_and_one_question(
+    node: RunningNode, http: ClientSession, more: dict[str, Any], headers: dict[str, str]
+) -> None:
+    task = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}, **more}
+    steps, runs = Steps(), node.app.core.steward.results.counters.runs
+    before = runs["default", "succeeded"]
+    node.run(watch(steps))
+    try:
+        async with http.post("/v1/tasks", json=task, headers=headers) as response:
+            assert response.status == 201
+        await until(lambda: runs["default", "succeeded"] > before, "the task has succeeded")
+    finally:
+        node.run(watch(None))
+    assert steps.decodes == ["spec/check.py", "execution/plugins.py"]
+    assert steps.questions == ["submit"]
