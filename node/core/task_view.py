@@ -224,8 +224,11 @@ class TaskReader:
             return None
         past, live = self.work.past, self.live_run
         planned = self.work.scheduled and not self.desired.paused
-        next_ms = self.work.next_after(self.wall_ms) if planned else self.wall_ms
-        records, seconds = past.records(live.request.at_ms if live else next_ms), past.seconds()
+        next_ms = self.work.start_after(self.wall_ms) if planned else self.wall_ms
+        records, seconds = (
+            past.records(live.request.at_ms if live else next_ms - self.work.delay_ms),
+            past.seconds(),
+        )
         if records is None or seconds is None:
             return None
         ends, durations = [], msgspec.structs.astuple(seconds)

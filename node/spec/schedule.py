@@ -15,7 +15,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from node.schema import TaskSpec
+from node.schema import Band, TaskSpec
 from node.spec.units import duration
 
 SCHEDULE_FORM = 'five-field cron such as "*/5 * * * *", or "every 5m"'
@@ -24,6 +24,9 @@ MIN_INTERVAL = 1.0
 """Seconds. Runs take longer than a shorter interval."""
 MAX_INTERVAL = 366 * 86400.0
 """Seconds. Use cron beyond a year; the limit also keeps the arithmetic within datetime's range."""
+
+RESERVE = 1.5
+"""Times the high end of a prediction, because one run in ten takes longer than that. See `make bench-scheduling`."""
 
 REMEMBERED = 4096
 """Schedules whose next instant is cached. Many tasks share a schedule, and each asks every minute."""
@@ -83,14 +86,23 @@ def next_instant(schedule: str, timezone: str, after: datetime) -> datetime:
     return following
 
 
-def next_start(spec: TaskSpec, task: object, after: datetime) -> datetime:
-    """Like `next_instant`, but later by the task's part of `spread`. Its name decides the part, or else its id."""
-    assert spec.schedule is not None
-    if not spec.spread:
-        return next_instant(spec.schedule, spec.timezone, after)
+def start_delay(spec: TaskSpec, task: object, seconds: Band | None = None) -> int:
+    """The task's part of `spread`, in seconds. Its name decides the part, or else its id.
+
+    A deadline narrows the spread, so that a run of the predicted `seconds` ends in time.
+    """
+    spread = spec.spread or 0.0
+    if (deadline := spec.expect.deadline) is not None:
+        spread = min(spread, max(0.0, deadline - RESERVE * seconds.high) if seconds else deadline / 2)
     digest = hashlib.blake2b(f"{spec.tenant}/{spec.name or task}".encode(), digest_size=4).digest()
-    delay = timedelta(seconds=int(spec.spread * int.from_bytes(digest) / 2**32))
-    return next_instant(spec.schedule, spec.timezone, after - delay) + delay
+    return int(spread * int.from_bytes(digest) / 2**32)
+
+
+def first_start(spec: TaskSpec, now: datetime) -> datetime:
+    """Of a task that is submitted now."""
+    assert spec.schedule is not None
+    delay = timedelta(seconds=start_delay(spec, None))
+    return next_instant(spec.schedule, spec.timezone, now - delay) + delay
 
 
 def _next_in_cron(schedule: str, timezone: str, after: datetime) -> datetime:

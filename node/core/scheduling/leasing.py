@@ -12,6 +12,7 @@ from node.core.scheduling.executor import Credit, Executor
 from node.core.scheduling.queue import BulkGroup, Item
 from node.core.scheduling.run import LiveRun, LiveShard
 from node.core.scheduling.run_start import job_of, prepare
+from node.core.scheduling.speeds import Speeds
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, WorkKey, needs_of
 from node.spec import effective
@@ -150,9 +151,11 @@ class Leasing:
             left = self.credit.get(node, Credit(0, 0))
             self.credit[node] = Credit(max(0, left.short - short), max(0, left.long - long))
 
-    def _node_for_short(self, needs: Needs) -> NodeId | None:
+    def _node_for_short(self, needs: Needs, speeds: Speeds | None = None) -> NodeId | None:
         """This node if it can, because slots are spread evenly already. Otherwise the node with the most room."""
         nodes = self.eligible(needs)
+        if speeds is not None:
+            nodes = speeds.preferred([node for node in nodes if self._credit_of(node).short > 0])
         if self.table.me in nodes and self._credit_of(self.table.me).short > 0:
             return self.table.me
         return max(
@@ -162,6 +165,9 @@ class Leasing:
         )
 
     def _node_for(self, work: LiveTask, shard: LiveShard) -> NodeId | None:
+        speeds = work.speeds_for(shard)
+        if work.short:
+            return self._node_for_short(work.needs, speeds)
         nodes = [node for node in self.eligible(work.needs) if self._credit_of(node).long > 0]
         if not nodes:
             return None
@@ -169,6 +175,8 @@ class Leasing:
             return self.table.me if self.table.me in nodes else nodes[0]
         if shard.node in nodes:
             return shard.node
+        if speeds is not None:
+            nodes = speeds.preferred(nodes)
         counted = self._shard_loads()
         loads = {node: counted.get(node, 0.0) for node in nodes}
         return choose(shard.plan.affinity or f"{work.id}:{shard.key}", loads)
@@ -286,7 +294,7 @@ class Leasing:
             shard = work.leasable(self.table.now)
         if run is None or shard is None or not self._may_lease(work):
             return 0
-        node = self._node_for_short(work.needs) if work.short else self._node_for(work, shard)
+        node = self._node_for(work, shard)
         if node is None:
             return 0
         self._give(work, run, shard, node)

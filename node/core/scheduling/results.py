@@ -79,6 +79,8 @@ class Results:
             return
         if report.state == "failed" and report.attempt < shard.attempt:
             return  # a repeated report of an attempt that is already counted
+        if report.state in ("done", "failed") and (speeds := work.speeds_for(shard)) is not None:
+            speeds.add(sender, report.seconds, report.counts.read if report.state == "done" else None)
         self._apply(work, run, shard, report)
 
     def succeeded(self, sender: NodeId, success: messages.Succeeded) -> None:

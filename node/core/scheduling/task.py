@@ -11,9 +11,10 @@ from node.core.protocol.jobs import JobKey
 from node.core.scheduling.eligibility import PROGRAM, Needs, secrets_in
 from node.core.scheduling.rates import concurrent, rate_share
 from node.core.scheduling.run import LiveRun, LiveShard
+from node.core.scheduling.speeds import Speeds
 from node.schema import TaskSpec
 from node.spec.effective import Effective, program_of
-from node.spec.schedule import instant_name, next_start
+from node.spec.schedule import instant_name, next_instant, start_delay
 from sharding.ids import TaskId
 from state import merge
 from state.entries import Batch, TaskFacts
@@ -42,7 +43,8 @@ class LiveTask:
     """A task in the memory of its steward; an `Item` of the backlog."""
 
     __slots__ = (
-        "_past", "desired", "due", "effective", "entry", "id", "needs", "over", "queued", "run", "seen_ms", "wake_at",
+        "_past", "_speeds", "desired", "due", "effective", "entry", "id", "needs", "over", "queued", "run",
+        "seen_ms", "wake_at",
     )  # fmt: skip
 
     def __init__(self, task: TaskId, entry: Batch, effective: Effective, desired: Desired) -> None:
@@ -60,6 +62,7 @@ class LiveTask:
         self.wake_at = 0.0
         self.needs = needs_of(effective.spec, entry)
         self._past: PastRuns | None = None
+        self._speeds: Speeds | None = None
 
     @property
     def tenant(self) -> str:
@@ -85,6 +88,25 @@ class LiveTask:
         self._past.catch_up(self.facts, self.desired)
         return self._past
 
+    def speeds_for(self, shard: LiveShard) -> Speeds | None:
+        """None if speed does not decide where the shard runs. The shards of files and tables need all CPUs."""
+        if (
+            self.effective.spec.schedule is None
+            or self.run is None
+            or not (self.run.solo or shard.plan.affinity)
+        ):
+            return None
+        self._speeds = self._speeds or Speeds()
+        return self._speeds
+
+    @property
+    def delay_ms(self) -> int:
+        """How long after its instant a scheduled run starts. The run is named by the instant, so this may change."""
+        spec = self.effective.spec
+        if not spec.spread:
+            return 0
+        return 1000 * start_delay(spec, self.id, self.past.seconds() if spec.expect.deadline else None)
+
     @property
     def start_by(self) -> float:
         deadline = self.effective.spec.expect.deadline
@@ -98,7 +120,7 @@ class LiveTask:
         if not self.scheduled:
             return None
         last = self.past.last_good
-        since = last.started_ms if last else self.next_after(self.entry.created_ms)
+        since = last.started_ms if last else self.start_after(self.entry.created_ms)
         return (wall_ms - since) / 1000 if wall_ms >= since else None
 
     def late(self, wall_ms: int) -> float | None:
@@ -109,7 +131,7 @@ class LiveTask:
         expect = self.effective.spec.expect
         allowed = expect.deadline
         if allowed is None and expect.anomalies and self.scheduled and (seconds := self.past.seconds()):
-            allowed = 1.5 * seconds.high + GRACE
+            allowed = 1.5 * seconds.high + GRACE + self.delay_ms / 1000
         over = (wall_ms - due_ms) / 1000 - (allowed or math.inf)
         return round(over, 3) if over > 0 else None
 
@@ -252,14 +274,20 @@ class LiveTask:
         come, under a clock that was ahead, does not count yet.
         """
         resubmits = (request.at_ms for request in self.desired.requests if request.kind == "run")
-        since = (self.entry.created_ms, self.desired.rescheduled_ms, self.seen_ms, *resubmits)
-        valid = [ms for ms in since if 0 < ms <= wall_ms + SKEW_MS]
-        return max([*valid, *(ms for ms in self._run_instants() if ms <= wall_ms)], default=wall_ms)
+        since = (self.entry.created_ms, self.desired.rescheduled_ms, *resubmits)
+        delay, asked = self.delay_ms, {request.at_ms for request in self.desired.requests}
+        # What a user does between an instant and its delayed start must not take the place of that run.
+        valid = [ms - delay for ms in since if 0 < ms <= wall_ms + SKEW_MS]
+        valid += [ms - delay if ms in asked else ms for ms in self._run_instants() if ms <= wall_ms]
+        if 0 < self.seen_ms <= wall_ms + SKEW_MS:
+            valid.append(self.seen_ms)
+        return max(valid, default=wall_ms)
 
     def collect_due(self, wall_ms: int, grace_ms: int = 60_000) -> None:
         """Add the instants that have come to `due`, as `catch_up` and `overlap` say."""
         self.due = [ms for ms in self.due if not self.finished(self._name_of(ms))]
         last = self._last_scheduled_ms(wall_ms)
+        wall_ms -= self.delay_ms
         instants = self._instants(last, wall_ms)
         self.seen_ms = instants[-1] if instants else last
         if not instants:
@@ -296,15 +324,21 @@ class LiveTask:
 
     def next_after(self, ms: int) -> int:
         after = dt.datetime.fromtimestamp(ms / 1000, dt.UTC)
-        return int(next_start(self.effective.spec, self.id, after).timestamp() * 1000)
+        spec = self.effective.spec
+        assert spec.schedule is not None
+        return int(next_instant(spec.schedule, spec.timezone, after).timestamp() * 1000)
+
+    def start_after(self, ms: int) -> int:
+        delay = self.delay_ms
+        return self.next_after(ms - delay) + delay
 
     def next_run_ms(self, wall_ms: int) -> int:
-        """The next instant that has no run. A clock that was ahead may have run some too early."""
+        """The start for the next instant that has no run. A clock that was ahead may have run some too early."""
         taken = set(self._run_instants())
-        at = self.next_after(wall_ms)
+        at = self.next_after(wall_ms - self.delay_ms)
         while at in taken:
             at = self.next_after(at)
-        return at
+        return at + self.delay_ms
 
     def _run_instants(self) -> Iterator[int]:
         """The instants that have a run."""
@@ -312,7 +346,7 @@ class LiveTask:
 
     def until_next(self, wall_ms: int) -> float:
         """Seconds until the steward must look at the schedule again."""
-        return min(60.0, (self.next_after(wall_ms) - wall_ms) / 1000)
+        return min(60.0, (self.start_after(wall_ms) - wall_ms) / 1000)
 
 
 def needs_of(spec: TaskSpec, entry: Batch) -> Needs:

@@ -108,11 +108,7 @@ class Controls:
                 return []
             before = reader.effective.spec
             fresh = int(identity(spec, self.registry) != identity(before, self.registry))
-            timed = (spec.schedule, spec.timezone, spec.spread) != (
-                before.schedule,
-                before.timezone,
-                before.spread,
-            )
+            timed = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
             return [wish("replace", {"spec": details["spec"], "generation": fresh, "rescheduled": timed})]
         if action == "state":
             return [wish("replace", state_change(reader, details, self.registry))]

@@ -14,7 +14,7 @@ from node.spec.check import Checked
 from node.spec.destination import destination
 from node.spec.difference import differences
 from node.spec.effective import lower_bound, wanted_ranges
-from node.spec.schedule import next_start
+from node.spec.schedule import first_start
 
 
 class SubmitPlans:
@@ -48,7 +48,7 @@ class SubmitPlans:
         if known is not None:
             self._compare(found, known, spec, force=force)
         elif spec.schedule is not None:
-            found.runs_at = _text(next_start(spec, None, dt.datetime.now(dt.UTC)))
+            found.runs_at = _text(first_start(spec, dt.datetime.now(dt.UTC)))
         if found.does in ("create", "run"):
             _add_extent(found, spec, collected)
         return found

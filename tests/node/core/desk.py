@@ -180,10 +180,9 @@ class Desk:
         """The runner reports the end of a job."""
         if state != "progress":
             self.jobs.pop(job.key, None)
+        fields.setdefault("seconds", 0.01)
         fields.setdefault("counts", Counts(written, written))
-        self.core.reported(
-            [Report(key=job.key, state=state, token=job.token, seconds=0.01, **fields)], self.now, self.wall
-        )
+        self.core.reported([Report(key=job.key, state=state, token=job.token, **fields)], self.now, self.wall)
         self.flush()
 
     def plan(self, job: Job, *shards: str, **covers: tuple[Any, Any]) -> None:

@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 
 from node.core.user_facts import run_name, wish
+from node.spec.schedule import instant_name
 from sharding.ids import parse
 from tests.node.core.desk import Desk, spec
 
@@ -49,11 +50,44 @@ def test_a_schedule_runs_at_each_instant(desk: Desk) -> None:
     assert until_plan(desk, 120)[0] == "back"
 
 
+def starts(desk: Desk, seconds: int, *, takes: int = 0) -> list[int]:
+    """Let time pass. Returns the second of the minute in which each run has started."""
+    found, end = [], desk.now + seconds
+    while desk.now < end:
+        desk.step(1, pace=1)
+        for job in desk.waiting("solo"):
+            found.append(desk.wall // 1000 % 60)
+            desk.step(takes, pace=1)
+            desk.end(job, written=1)
+    return found
+
+
 def test_spread_delays_each_task_by_a_fixed_time(desk: Desk) -> None:
     for name in "abcd":
-        desk.submit(spec("many", name=name, **EVERY, spread=60), name=name)
-    seconds = Counter(run[-3:-1] for run in until_plan(desk, 180))
-    assert sorted(seconds.values()) == [3, 3, 6], "two of these names get the same second"
+        desk.submit(spec(name=name, **EVERY, spread=60), name=name)
+    assert sorted(Counter(starts(desk, 180)).values()) == [3, 3, 6], "two of these names get the same second"
+
+
+def test_a_spread_run_starts_early_enough_for_its_deadline(desk: Desk) -> None:
+    desk.submit(spec(name="c", **EVERY, spread=60, expect={"deadline": 40}), name="c")
+    found = starts(desk, 6 * 60 - 10, takes=38)
+    assert found[0] > 2, "it is spread until its duration is known"
+    assert found[3:] == [0, 0, 0]
+
+
+def test_a_longer_spread_does_not_repeat_a_run(desk: Desk) -> None:
+    (task,) = desk.submit(spec(name="c", **EVERY), name="c")
+    assert starts(desk, 61) == [0]
+    desk.wish(task, "replace", spec=spec(name="c", **EVERY, spread=55))
+    assert starts(desk, 58) == []
+    assert len(starts(desk, 60)) == 1
+
+
+def test_a_run_by_hand_does_not_replace_a_spread_run(desk: Desk) -> None:
+    (task,) = desk.submit(spec(name="c", **EVERY, spread=55), name="c")
+    (usual,) = starts(desk, 61)
+    desk.wish(task, "run", run=f"{instant_name(desk.wall)}-asked")
+    assert starts(desk, 58) == [2, usual]
 
 
 @pytest.mark.parametrize(("overlap", "runs"), [("skip", 0), ("queue", 3)])
