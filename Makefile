@@ -19,7 +19,7 @@ FUZZ_UPDATES ?= 1000000
 export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: help demo test servers check docs sim sim-day sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page bench-tenants pictures fmt lock audit dist deploy-test
-.PHONY: connectors outages bench-large bench-crawl bench-rates bench-concurrency
+.PHONY: connectors outages bench-large bench-crawl bench-rates bench-concurrency bench-scheduling bench-sizes
 
 help:
 	@echo "make demo   start three nodes here, collect real input through them, kill one, compare the result"
@@ -32,6 +32,8 @@ help:
 	@echo "make bench-large  ONLY=slices: 20,000 files, 10,000 slices, 100,000 shards on three nodes; one is killed"
 	@echo "make bench-rates  what a target sees of nodes that share its rate, under faults"
 	@echo "make bench-concurrency  adaptive against fixed concurrency, at a target whose capacity changes"
+	@echo "make bench-scheduling  placement and start times that learn from past runs, against plain rules"
+	@echo "make bench-sizes  the default sizes of batches and shards, against the best for each file"
 	@echo "make sim    SEEDS=300 SEED=1 SECONDS=600 NODES=0 (0: 5 to 7): the simulator over the code that ships"
 	@echo "make sim-day  HOURS=24: the share of submits that three simulated nodes answer, with a fault a minute"
 	@echo "make sim-mutants  CAP=2000: plant each bug of the catalogue, and see the simulator find it"
@@ -90,8 +92,13 @@ bench-rates: $(VENV)/ready
 	$(BIN)/python -m tests.scenarios.rate_figures
 
 bench-concurrency: $(VENV)/ready
-	$(BIN)/python -m tests.bench.concurrency workers
-	$(BIN)/python -m tests.bench.concurrency speed
+	$(BIN)/python -m tests.bench.concurrency $(ONLY)
+
+bench-scheduling: $(VENV)/ready
+	$(BIN)/python -m tests.bench.scheduling
+
+bench-sizes: $(VENV)/ready
+	$(BIN)/python -m tests.bench.sizes
 
 bench-large: $(VENV)/ready
 	$(BIN)/python -m tests.bench.large_runs $(if $(ONLY),--only $(ONLY))

@@ -230,7 +230,7 @@ class App:
             notices=self._notices,
             plugins_of=runner.plugins_of,
             plugin_counts=runner.metrics,
-            limit_memory=runner.limit_memory,
+            memory=runner.memory,
         )
         await self._open(life, host, web)
         self._discover(start)

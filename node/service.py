@@ -20,6 +20,7 @@ from node.config.config import Config
 from node.config.setting import Setting
 from node.core.machine import Core
 from node.core.protocol.jobs import Job
+from node.execution.memory import MemoryLimits
 from node.execution.plugins import JobPlugins
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
@@ -94,8 +95,7 @@ class Host:
     notices: Callable[[], Iterable[str]]
     plugin_counts: Callable[[], Mapping[str, Mapping[str, int]]]
     """Plugin -> what it counts -> the sum since this node started."""
-    limit_memory: Callable[[int], None]
-    """Sets the most bytes that a worker may use."""
+    memory: MemoryLimits
     plugins_of: Callable[[Job], JobPlugins]
     """The plugins of a task, for work outside of its runs."""
     quotas: Quotas = dataclasses.field(default_factory=Quotas)

@@ -350,6 +350,21 @@ class Settings(Protocol):
         ...
 
 
+class Resources(Protocol):
+    """The limits that all tasks of a tenant share, on all nodes. Only a node has them."""
+
+    def allocate(self, key: str) -> AbstractAsyncContextManager[Permit]:
+        """Wait for a permit of `concurrency.KEY` and a turn of `rates.KEY`. The end of the block releases the permit.
+
+        Raises Retryable (code "rate") if the key has neither setting, or if the mesh has no majority.
+        """
+        ...
+
+    async def status(self) -> list[dict[str, Any]]:
+        """The limits of the tenant and their use, as `GET /v1/resources` gives them."""
+        ...
+
+
 class HeldLock(Protocol):
     """A lock that this plugin holds. `number`: its fencing token, which grows each time the lock is taken."""
 
@@ -463,6 +478,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     network: Network | None = None
     locks: Locks | None = None
     settings: Settings | None = None
+    resources: Resources | None = None
     cache: Cache = NO_CACHE
     programs: Mapping[str, Program] = {}
     known: Mapping[str, Sequence[str]] = {}

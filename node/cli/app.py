@@ -71,6 +71,10 @@ GROUPS = {
             "rollback": "settings:rollback",
         },
     ),
+    "resources": (
+        None,
+        {"": "resources:status", "allocate": "resources:allocate", "release": "resources:release"},
+    ),
     "plugins": (None, {"": "plugins:list_plugins", "show": "plugins:show", "new": "package:new"}),
     "alert": (
         "See what is wrong, and decide who hears of it.",

@@ -23,6 +23,7 @@ delivery never depends on them.
     plugin_context   what a plugin can use: rate limit, counters, named locks
     cache            the node's cache, as the plugins of one tenant see it
     worker_pool      starts, feeds and stops worker processes
+    memory           which workers use too much memory
     worker           the main program of a worker process
     worker_protocol  the messages between a node and its workers
     programs         the programs that tasks may run

@@ -16,7 +16,7 @@ from node.execution.plugin_context import Ask, AskLock, Gcra, TaskLocks, Unlimit
 from node.execution.plugin_settings import PluginSettings
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets, scrub_record
-from node.execution.shared_rate import SharedRate, rate_name
+from node.execution.shared_rate import SharedRate, TenantResources, rate_name
 from node.problems import Refused
 from node.schema import TaskSpec
 from node.spec.effective import all_keyed
@@ -317,6 +317,7 @@ class JobPlugins:
             locks=None if host.locks is None else TaskLocks(host.locks, self.job.tenant, self._holder),
             isolated=self.spec.isolated,
             settings=None if host.ask is None else PluginSettings(host.ask, plugin),
+            resources=None if host.ask is None else TenantResources(host.ask, self.job.tenant),
             cache=NO_CACHE if host.ask is None else TenantCache(host.ask, self.job.tenant),
             programs=host.programs,
         )

@@ -22,6 +22,7 @@ from node.execution.bundle_queue import BundleQueue
 from node.execution.isolation import Sandboxes
 from node.execution.job import GRACE, JobRun, refusal
 from node.execution.loop import JobLoop, StopReason, Turn
+from node.execution.memory import MemoryLimits
 from node.execution.plugin_context import Ask, AskLock, Tally
 from node.execution.plugins import Cadence, JobPlugins, PluginHost, Registry
 from node.execution.roots import FolderRoots
@@ -147,10 +148,11 @@ class Runner:
             cadence=cadence,
         )
         size = workers or os.cpu_count() or 1
+        self.memory = MemoryLimits(worker_memory)
         self._pool = Pool(
             setup,
             size,
-            memory=worker_memory,
+            memory=self.memory,
             emit=self._on_job_report,
             on_progress=self._on_progress,
             on_prompt=self._prompt.add,
@@ -221,10 +223,6 @@ class Runner:
         """The counters of all plugins since the start: plugin -> name -> sum."""
         return self._tally.snapshot()
 
-    def limit_memory(self, most: int) -> None:
-        """End each worker that uses more bytes."""
-        self._pool.memory = most
-
     def processes(self) -> list[int]:
         """The process ids of the workers."""
         return self._pool.processes()
@@ -284,11 +282,14 @@ class Runner:
             return
         try:
             plugins = JobPlugins(job, self._host)
-            if self._is_inline(plugins):
+            scopes = self.memory.scopes(job, plugins.spec) if self.memory.limits else ()
+            if not scopes and self._is_inline(plugins):
                 entry.job_run = JobRun(plugins, self._host, self._on_job_report)
             else:
                 timeout = plugins.spec.limits.timeout
-                self._pool.submit(job, timeout=None if timeout is None else timeout + 2 * GRACE)
+                self._pool.submit(
+                    job, timeout=None if timeout is None else timeout + 2 * GRACE, scopes=scopes
+                )
                 entry.pooled = True
                 if plugins.spec.schedule is not None:
                     self._pool.keep_warm()
@@ -311,8 +312,9 @@ class Runner:
         return None
 
     def _place(self, plugins: JobPlugins, members: int) -> BundleQueue | Worker:
-        if not self._is_inline(plugins):
-            return self._pool.choose()
+        scopes = self.memory.scopes(plugins.job, plugins.spec)
+        if scopes or not self._is_inline(plugins):
+            return self._pool.choose(scopes)
         spare = self._pool.spare(members) if members >= LARGE_BUNDLE else None
         return spare or self._queue
 

@@ -7,10 +7,12 @@ import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
+import msgspec
+
 from node.clock import boottime
-from node.execution.plugin_context import Ask
+from node.execution.plugin_context import Ask, Unlimited
 from node.problems import Refused
-from plugins.api import Budget, Permit, Retryable
+from plugins.api import Budget, Permanent, Permit, Retryable
 
 LATE = 0.03
 """Seconds by which a shard may miss its turn. Later it asks for another, or late requests would arrive together."""
@@ -26,6 +28,10 @@ def rate_name(tenant: str, key: str) -> str:
     return key if tenant == "default" else f"{tenant}:{key}"
 
 
+def no_limit(key: str) -> str:
+    return f"the key {key!r} has no limit; an admin sets one with `collect config set concurrency.{key} '{{max = 4}}'`"
+
+
 class SharedRate:
     """A `Budget`. `own`: the limit of the shard itself, which holds too.
 
@@ -36,6 +42,8 @@ class SharedRate:
         self._ask, self._key, self._own, self._rate = ask, key, own, rate
         self._round_trip = 0.0
         """The shortest so far. A distant node is always late by so much, which keeps the turns apart."""
+        self.refusal: Refused | None = None
+        """Of the last question, if it was refused."""
 
     async def take(self, amount: float = 1) -> None:
         await self._own.take(amount)
@@ -46,16 +54,24 @@ class SharedRate:
         """The turn comes last, because a wait after it would bring requests together."""
         await self._own.take(1)
         limited, rated = await self._ask("permit.limits", {"key": self._key})
+        if not (limited or rated or self._rate):
+            raise Retryable(no_limit(self._key), code="rate")
         async with self._held() if limited else contextlib.nullcontext(Permit()) as permit:
-            if rated or self._rate or not limited:  # a key without any limit is refused there
+            if rated or self._rate:
                 await self._until(lambda: self._turn(1))
             yield permit
+
+    async def claim(self, request: str) -> None:
+        """Wait for a permit. The caller must renew and release it."""
+        await self._until(
+            lambda: self._ask("permit.ask", {"key": self._key, "request": request, "action": "claim"})
+        )
 
     @contextlib.asynccontextmanager
     async def _held(self) -> AsyncIterator[Permit]:
         names, permit, renewal = {"key": self._key, "request": uuid.uuid4().hex}, Permit(), None
         try:
-            await self._until(lambda: self._ask("permit.ask", {**names, "action": "claim"}))
+            await self.claim(names["request"])
             renewal = asyncio.create_task(self._renew(names))
             yield permit
         finally:
@@ -81,8 +97,9 @@ class SharedRate:
             try:
                 if await given():
                     return
-                answered = boottime()
+                answered, self.refusal = boottime(), None
             except Refused as refused:
+                self.refusal = refused
                 if boottime() > answered + PATIENCE:
                     raise Retryable(f"no turn for the rate_key {self._key}: {refused}", code="rate") from None
                 await asyncio.sleep(PAUSE)
@@ -95,3 +112,18 @@ class SharedRate:
         self._round_trip = min(usual or took, took)
         await asyncio.sleep(wait if given else wait * (0.5 + random.random()))  # so no shard is always first
         return bool(given and boottime() <= asked + usual + wait + max(LATE, interval / 2))
+
+
+class TenantResources(msgspec.Struct, frozen=True):
+    """See `plugins.api.Resources`."""
+
+    ask: Ask
+    tenant: str
+
+    def allocate(self, key: str) -> contextlib.AbstractAsyncContextManager[Permit]:
+        if ":" in key:  # it would name the key of another tenant
+            raise Permanent(f"the key {key!r} has a colon; leave out the tenant", code="rate")
+        return SharedRate(self.ask, rate_name(self.tenant, key), Unlimited()).permit()
+
+    async def status(self) -> list[dict[str, Any]]:
+        return list(await self.ask("resources.status", {"tenant": self.tenant}))

@@ -3,7 +3,7 @@
 A worker is a fresh interpreter at the other end of a socket pair. It is spawned, not forked, because the node
 has threads. It exits when the socket closes, and the kernel kills it when its node dies. Each job goes to the
 worker with the fewest jobs. A new worker starts while all are busy and there are fewer than `size`.
-A bundle counts as one job.
+A bundle counts as one job. Jobs under a limit of `memory` have workers of their own, besides those.
 """
 
 import asyncio
@@ -22,6 +22,7 @@ import psutil
 from node.core.protocol.jobs import Bundle, Job, JobKey, Report
 from node.execution.bundle import BundleProgress
 from node.execution.loop import StopReason
+from node.execution.memory import MemoryLimits, Scopes
 from node.execution.plugin_context import Ask, AskLock, Tally
 from node.execution.worker_protocol import (
     Frames,
@@ -61,7 +62,6 @@ class Pool:
 
     `emit` receives the reports of all workers. If a worker dies, its jobs fail with code "worker-died" and
     are retried, and the members of its bundles leave them. `on_prompt` receives `JobReported.prompt`.
-    `memory`: the most bytes that a worker may use.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class Pool:
         setup: Setup,
         size: int,
         *,
-        memory: int | None = None,
+        memory: MemoryLimits,
         emit: Callable[[Report], None],
         on_progress: Callable[[BundleProgress], None],
         on_prompt: Callable[[tuple[str, ...]], None],
@@ -81,7 +81,7 @@ class Pool:
         self._setup = setup
         self._size = size
         self._warm_until = 0.0
-        self.memory = memory
+        self._memory = memory
         self.emit, self.on_progress, self.on_prompt = emit, on_progress, on_prompt
         self._unserved = 0
         """Members of bundles for which `spare` has found no idle worker."""
@@ -92,22 +92,23 @@ class Pool:
         self._leaving: list[Worker] = []
         """Workers that are exiting or dead, and not reaped yet."""
 
-    def submit(self, job: Job, *, timeout: float | None = None) -> None:
+    def submit(self, job: Job, *, timeout: float | None = None, scopes: Scopes = ()) -> None:
         """Send the job to a worker. Raises OSError if a worker cannot be started.
 
         `timeout`: seconds after which the job should have ended by itself. If it has not, its worker is
         killed: a plugin may be stuck without ever awaiting.
         """
-        self.choose().start(job, timeout)
+        self.choose(scopes).start(job, timeout)
 
     def spare(self, members: int) -> "Worker | None":
         """A worker for a bundle that may as well run on the event loop. It is ready, and runs nothing but bundles.
 
         If many members find no idle worker, another one starts. One core is left to the node itself.
         """
-        free = [worker for worker in self._workers if worker.ready and not worker.jobs]
+        free = [worker for worker in self._workers if worker.ready and not worker.jobs and not worker.scopes]
         best = min(free, key=lambda worker: worker.load, default=None)
-        if (best is None or best.load) and len(self._workers) < min(self._size, (os.cpu_count() or 1) - 1):
+        most = min(self._memory.workers((), self._size), (os.cpu_count() or 1) - 1)
+        if (best is None or best.load) and len(self._workers) < most:
             self._unserved += members
             if self._unserved >= WORTH_A_WORKER:
                 self._unserved = 0
@@ -135,8 +136,10 @@ class Pool:
         """
         for worker in self._workers:
             worker.kill_if_stuck(now)
-            if self.memory is not None:
-                worker.kill_if_above(self.memory)
+        for index, cause in self._memory.check(
+            [(worker.scopes, worker.memory()) for worker in self._workers]
+        ):
+            self._workers[index].kill(cause)
         spare = self._workers[1:] if now < self._warm_until else self._workers
         for worker in [w for w in spare if not w.load and now - w.idle_since > IDLE]:
             self.dismiss(worker)
@@ -164,11 +167,12 @@ class Pool:
     def reaped(self, worker: "Worker") -> None:
         self._leaving.remove(worker)
 
-    def choose(self) -> "Worker":
+    def choose(self, scopes: Scopes = ()) -> "Worker":
         """The worker for the next job. Raises OSError if it cannot be started."""
-        best = min(self._workers, key=lambda worker: worker.load, default=None)
-        if best is None or (best.load and len(self._workers) < self._size):
-            best = Worker(self, self._setup)
+        alike = [worker for worker in self._workers if worker.scopes == scopes]
+        best = min(alike, key=lambda worker: worker.load, default=None)
+        if best is None or (best.load and len(alike) < self._memory.workers(scopes, self._size)):
+            best = Worker(self, self._setup, scopes)
             self._workers.append(best)
         return best
 
@@ -176,9 +180,9 @@ class Pool:
 class Worker(asyncio.Protocol):
     """One worker process. `jobs`: the jobs that it runs, each with its latest report."""
 
-    def __init__(self, pool: Pool, setup: Setup) -> None:
+    def __init__(self, pool: Pool, setup: Setup, scopes: Scopes = ()) -> None:
         loop = asyncio.get_running_loop()
-        self._pool = pool
+        self._pool, self.scopes = pool, scopes
         self._frames = Frames()
         self._transport: asyncio.Transport | None = None
         self._unsent = [frame(setup)]
@@ -238,17 +242,17 @@ class Worker(asyncio.Protocol):
         if any(now > deadline for deadline in self._deadlines.values()):
             self._process.kill()
 
-    def kill_if_above(self, memory: int) -> None:
+    def memory(self) -> int:
+        """The bytes that it shares with no other process."""
         try:
             used = psutil.Process(self.pid).memory_info()
         except psutil.Error:  # it has just exited
-            return
-        if used.rss - getattr(used, "shared", 0) > memory:
-            self._cause = (
-                f"it used more memory than resources.worker_memory = {memory >> 20} MiB; lower limits.batch_bytes or "
-                "the size options of the task, or raise worker_memory in node.toml or in `collect config`"
-            )
-            self._process.kill()
+            return 0
+        return int(used.rss - getattr(used, "shared", 0))
+
+    def kill(self, cause: str) -> None:
+        self._cause = cause
+        self._process.kill()
 
     def hang_up(self) -> None:
         """Close the socket. The worker then exits; anything that it still sends is ignored."""

@@ -1,105 +1,168 @@
-"""`make bench-concurrency`: adaptive against fixed limits, at a target that serves 200, 20, then 100 requests a second.
+"""`make bench-concurrency`: adaptive against fixed limits, at targets that serve 200, 20, then 100 requests a second.
 
-Each limit runs in simulated time. Then the adaptive limit runs on a real node, with tasks that use HTTP.
+All limits run in simulated time. Then the adaptive limit runs on a real node, at several targets side by side.
+Both are compared with the best fixed limit of each phase in simulated time, where no CPU holds it back.
+The node needs half a core. With less, run one target at a time: `make bench-concurrency ONLY=speed`.
 """
 
 import asyncio
-import contextlib
+import heapq
+import itertools
+import os
 import random
 import statistics
 import sys
-import tempfile
 import time
-from pathlib import Path
+from typing import NamedTuple
 
+import uvloop
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from node.client.client import Client, encode
 from node.services.resources.permits import Concurrency, Permits
-from tests.node.running import RunningNode, ready
+from tests.bench.rates import nodes
 
-PHASE, SETTLED, ROUND_TRIP, TASKS = 60.0, 5.0, 0.001, 32
+PHASE, ROUND_TRIP, TASKS, SEEDS = 60.0, 0.001, 32, 20
 CAPACITIES = (200, 20, 100)
-WORKERS = {"workers": (10, 1, 5), "speed": (4, 4, 4)}
-"""In each phase. The target either loses workers, or its workers become slower."""
-LIMITS = {f"fixed-{most}": Concurrency(max=most) for most in (1, 2, 4, 5, 10, 16)}
-LIMITS["adaptive"] = Concurrency(max=64, adaptive=True)
+PHASES = range(len(CAPACITIES))
+FIXED = (1, 2, 4, 5, 6, 10, 12, 16)
+ADAPTIVE = Concurrency(max=64, adaptive=True)
+
+
+class Kind(NamedTuple):
+    """`workers`: in each phase. `refuses`: it has no queue. `errors`: the share of requests that fail at any load."""
+
+    workers: tuple[int, ...] = (10, 1, 5)
+    refuses: bool = False
+    errors: float = 0.0
+    scattered: bool = False
+    busy: bool = False
+    """The node reads answers up to 20 ms late, and stalls for 50 ms about every five seconds."""
+
+
+KINDS = {
+    "workers": Kind(),
+    "speed": Kind(workers=(4, 4, 4)),
+    "refuses": Kind(refuses=True),
+    "flaky": Kind(errors=0.02),
+    "scattered": Kind(scattered=True),
+    "busy node": Kind(workers=(4, 4, 4), busy=True),
+}
+ON_A_NODE = ("workers", "speed", "refuses")
+
+
+class Figures(NamedTuple):
+    """Of one phase: good answers a second, their p99 in seconds, and the share of errors."""
+
+    rate: float
+    p99: float
+    errors: float
 
 
 class Target:
-    """A queue before some workers. `answers`: (seconds since the first request, latency)."""
+    """A queue before some workers."""
 
-    def __init__(self, workers: tuple[int, ...]) -> None:
-        self._workers, self._free, self._began = workers, [0.0] * max(workers), 0.0
-        self._random = random.Random(1)
-        self.answers: list[tuple[float, float]] = []
+    def __init__(self, kind: Kind, seed: int = 0) -> None:
+        self._kind, self._free, self._began = kind, [0.0] * max(kind.workers), 0.0
+        self._random = random.Random(seed)
+        self._answers: list[tuple[float, float]] = []
 
     async def answer(self, _: web.BaseRequest) -> web.Response:
         self._began = self._began or time.monotonic()
-        await asyncio.sleep(self.serve(time.monotonic() - self._began))
-        return web.json_response([{"n": random.random()}])
+        await asyncio.sleep(took := self.serve(time.monotonic() - self._began))
+        return web.json_response([{"n": random.random()}], status=200 if took else 503)
 
     def serve(self, now: float) -> float:
-        """The latency of a request that arrives now."""
-        phase = min(int(now / PHASE), len(CAPACITIES) - 1)
-        worker = min(range(self._workers[phase]), key=self._free.__getitem__)
-        work = self._workers[phase] / CAPACITIES[phase] * self._random.uniform(0.7, 1.3)
-        done = self._free[worker] = max(now, self._free[worker]) + work
-        self.answers.append((done, done - now))
+        """The latency of a request that arrives now; 0 if it fails."""
+        kind, phase, done = self._kind, min(int(now / PHASE), PHASES[-1]), now
+        worker = min(range(kind.workers[phase]), key=self._free.__getitem__)
+        if not (kind.refuses and self._free[worker] > now) and self._random.random() >= kind.errors:
+            work = self._random.expovariate(1) if kind.scattered else self._random.uniform(0.7, 1.3)
+            work *= kind.workers[phase] / CAPACITIES[phase]
+            done = self._free[worker] = max(now, self._free[worker]) + work
+        self._answers.append((done, done - now))
         return done - now
 
-    def show(self, name: str) -> None:
-        print(f"{name:<9}", *map(self.figures, range(len(CAPACITIES))), sep=" | ", flush=True)
+    def lag(self, at: float) -> float:
+        """How much later the node reads an answer."""
+        if not self._kind.busy:
+            return ROUND_TRIP
+        return max(0.05 - at % 4.7, 0.02 * (int(at) ** 2 * 0.618 % 1) * self._random.random())
 
-    def figures(self, phase: int) -> str:
-        whole, settled = (
-            [1000 * took for at, took in self.answers if skipped <= at - phase * PHASE < PHASE]
-            for skipped in (0, SETTLED)
-        )
-        p99 = (f"{statistics.quantiles(each, n=100)[-1]:4.0f}" for each in (whole, settled))
-        return f"{len(whole) / PHASE:6.1f} {' '.join(p99)}"
+    def figures(self, phase: int) -> Figures:
+        answers = [took for at, took in self._answers if at // PHASE == phase]
+        good = sorted(filter(None, answers))
+        return Figures(len(good) / PHASE, good[len(good) * 99 // 100], 1 - len(good) / len(answers))
 
 
-def simulate(target: Target, setting: Concurrency) -> None:
-    permits, now = Permits(), 0.0
-    running: dict[str, tuple[float, float]] = {}
-    while now < len(CAPACITIES) * PHASE:
-        for task in range(TASKS):
-            permits.claim(str(task), now)
+def simulate(target: Target, setting: Concurrency) -> Target:
+    permits, now, names = Permits(), 0.0, map(str, itertools.count())
+    running: list[tuple[float, float, bool, str]] = []
+    while now < len(PHASES) * PHASE:
+        while len(permits.waiting) + len(running) <= permits.limit(setting) + 1:
+            permits.claim(next(names), now + PHASE)
         permits.admit(setting, now)
-        for request in sorted(permits.open.keys() - running.keys()):
-            took = target.serve(now) + ROUND_TRIP
-            running[request] = now + took, took
-        request = min(running, key=running.__getitem__)
-        now, took = running.pop(request)
-        permits.release(request, setting, (took, False))
+        for request in list(permits.open)[len(running) :]:
+            took = target.serve(now)
+            heapq.heappush(running, (now + (took or 0.01) + target.lag(now + took), now, not took, request))
+        now, sent, failed, request = heapq.heappop(running)
+        permits.release(request, setting, (now - sent, failed))
+    return target
 
 
-async def on_a_node(target: Target, node: RunningNode) -> None:
-    await ready(node.app)
-    async with RawTestServer(target.answer) as server, Client([node.url]) as client:
-        await client.request(
-            "PUT", "/v1/config/concurrency.a", dict, body=encode({"value": LIMITS["adaptive"]})
+def best_fixed(kind: Kind) -> list[Figures]:
+    """For each phase: the highest rate of any limit, and the p99 of the lowest limit that comes within 5 % of it."""
+    targets = [simulate(Target(kind), Concurrency(max=most)) for most in FIXED]
+    found = []
+    for phase in PHASES:
+        figures = [target.figures(phase) for target in targets]
+        rate = max(each.rate for each in figures)
+        found.append(next(each for each in figures if each.rate >= 0.95 * rate)._replace(rate=rate))
+    return found
+
+
+def show(name: str, targets: list[Target], best: list[Figures]) -> None:
+    cells = []
+    for phase, fixed in enumerate(best):
+        figures = [target.figures(phase) for target in targets]
+        met = sum(each.rate >= 0.9 * fixed.rate and each.p99 <= 2 * fixed.p99 for each in figures)
+        rate, p99, errors = map(statistics.median, zip(*figures, strict=True))
+        cells.append(
+            f"{rate / fixed.rate:4.0%} {p99 / fixed.p99:4.1f} x {errors:4.0%} {met:2}/{len(targets):<2}"
         )
-        source = {"plugin": "http", "url": str(server.make_url("/")), "params": {"page": "{page}"}}
-        task = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": "a"}}
-        await asyncio.gather(*(client.submit(task) for _ in range(TASKS)))
-        await asyncio.sleep(len(CAPACITIES) * PHASE + SETTLED)
+    print(f"{name:<22}", *cells, sep=" | ", flush=True)
 
 
-def main(workers: tuple[int, ...]) -> None:
-    print(f"Workers {workers}: requests a second, p99 in ms, p99 without the first {SETTLED:g} s")
-    for name, setting in LIMITS.items():
-        simulate(target := Target(workers), setting)
-        target.show(name)
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        contextlib.closing(RunningNode(Path(folder), settings={"network.allow": "127.0.0.0/8"})) as node,
-    ):
-        asyncio.run(on_a_node(target := Target(workers), node))
-    target.show("on a node")
+async def on_a_node(targets: dict[str, Target], url: str) -> None:
+    server = RawTestServer(lambda request: targets[request.path[1:]].answer(request))
+    async with server, Client([url]) as client:
+        for key in targets:
+            await client.request(
+                "PUT", f"/v1/config/concurrency.{key}", dict, body=encode({"value": ADAPTIVE})
+            )
+            source = {"plugin": "http", "url": str(server.make_url(f"/{key}")), "params": {"page": "{page}"}}
+            task = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": key}}
+            await asyncio.gather(*(client.submit(task) for _ in range(TASKS)))
+        await asyncio.sleep(len(PHASES) * PHASE + 3)
+
+
+def main(parts: list[str]) -> None:
+    print("Each phase: rate and p99 against its best fixed limit, errors, runs within 90 % and 2 x")
+    best = {name: best_fixed(kind) for name, kind in KINDS.items() if {name, "simulated"} & {*parts}}
+    for name, kind in KINDS.items() if "simulated" in parts else ():
+        show(f"{name}, fixed at 5", [simulate(Target(kind), Concurrency(max=5))], best[name])
+        show(
+            f"{name}, adaptive", [simulate(Target(kind, seed), ADAPTIVE) for seed in range(SEEDS)], best[name]
+        )
+    if targets := {name: Target(KINDS[name]) for name in ON_A_NODE if name in parts}:
+        os.environ["COLLECT_NETWORK__ALLOW"] = "127.0.0.0/8"
+        os.environ["COLLECT_RESOURCES__CONCURRENCY"] = str(TASKS * len(targets))
+        with nodes(1, "lan") as (urls, _):
+            uvloop.run(on_a_node(targets, urls[0]))
+        for name, target in targets.items():
+            show(f"{name}, on a node", [target], best[name])
 
 
 if __name__ == "__main__":
-    main(WORKERS[sys.argv[1]])
+    main(sys.argv[1:] or ["simulated", *ON_A_NODE])

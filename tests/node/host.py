@@ -16,6 +16,7 @@ from gossip.identity import NodeId
 from node.api.app import create_app
 from node.api.server import HttpServer
 from node.config.config import load
+from node.execution.memory import MemoryLimits
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
 from node.files import DataDirectory
@@ -144,7 +145,7 @@ async def host_of(
                 notices=tuple,
                 plugins_of=cast(Any, None),  # a desk runs no plugins
                 plugin_counts=dict,
-                limit_memory=lambda _: None,
+                memory=MemoryLimits(),
             )
         finally:
             await driver.close()

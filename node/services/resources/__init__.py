@@ -1,1 +1,12 @@
-"""What tasks may use: places and memory on each node, and requests to a target."""
+"""What tasks may use: places and memory on each node, and requests to a target. The design's ResourceManager.
+
+    limits           the settings that limit shards and memory
+    rates            the turns of a target, over the whole mesh
+    permits          the requests that are open at a target, over the whole mesh
+    adaptive_limit   how many permits a target gets, by its latency and errors
+    allocations      permits and turns for clients of the API
+    routes, service  the HTTP operations, and the service that joins the parts
+    status           each limit with its use
+
+Every limit is a setting, so no operation here changes a limit.
+"""

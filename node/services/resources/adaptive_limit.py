@@ -1,62 +1,156 @@
 """Decides how many requests a target gets at once, from its latency and its errors. Pure.
 
-A target that gets more requests than it can serve queues them, so its latency grows in proportion. After each round of
-answers the limit is scaled so that the latency would be `TOLERANCE` times the latency without a queue.
+A target that gets more requests than it can serve queues them, so its latency grows in proportion. By Little's law it
+serves `limit * base / latency` requests at once, where `base` is the latency without a queue. The base changes with the
+target, the network and the load of this node. So it is measured again and again, as in BBR (Cardwell et al. 2016):
 
-If a target has become slower for another reason, the limit falls to 1. There no request of ours waits for another, so
-that latency is the new base, and the limit grows again. If a target has become much faster, the limit is halved, so
-that the new base includes no queue. `make bench-concurrency` measures these cases.
+    drain   one round of answers below what the target serves; its latency is the base
+    climb   a higher limit in each round, until there is a queue
+    hold    some rounds at what the target serves
+
+Several very late answers in a row begin a drain at once. Many errors lower the limit, and the climb goes on later.
+`make bench-concurrency` gave the constants.
 """
 
 import math
+from typing import Literal
 
-TOLERANCE = 1.3
-"""A short queue keeps the target busy. It is also the most by which the limit grows in a round."""
-BACKOFF = 0.9
-"""Of the requests that the target served in a round with errors."""
-RECOVERY = 0.01
-"""After errors the limit grows by this share in the first round, by twice as much in the second, and so on."""
-LEAST_ANSWERS, MOST_ANSWERS, PRECISION = 8, 50, 0.1
-"""A round has at least as many answers as the limit. It goes on while its mean latency is less precise than this."""
+QUEUED = 1.1
+"""A latency of so many times the base shows a queue."""
+CHANGED = 1.35
+"""If the latency differs from the base by this factor, the base is measured again."""
+USUAL_JITTER, MOST_SLACK = 0.04, 0.3
+"""With more jitter both factors grow, at most by this share."""
+DRAINED = 0.85
+"""Of what the target serves. Lower finds the base sooner, and leaves the target idle meanwhile."""
+LEAST_STEP, MOST_STEP = 0.08, 0.5
+"""The share by which the limit changes. It doubles while the limit moves in one direction."""
+MOST_HELD = 16
+"""Rounds. A low limit is held for fewer, because its rounds take longer. So is a limit from imprecise latencies."""
+LEAST_ANSWERS, MOST_ANSWERS, PRECISION, LEAST_SECONDS = 6, 150, 0.06, 0.2
+"""A round goes on while its mean latency is less precise than this."""
+TOO_MANY, ERROR_SHARE = 3, 0.15
+"""Fewer errors in a round, or fewer late answers in a row, happen without overload too."""
+
+
+class Latencies:
+    """Of the good answers of one round, in seconds."""
+
+    def __init__(self) -> None:
+        self.count, self.mean, self._squares = 0, 0.0, 0.0
+
+    def add(self, seconds: float) -> None:
+        self.count += 1
+        distance = seconds - self.mean
+        self.mean += distance / self.count
+        self._squares += distance * (seconds - self.mean)
+
+    @property
+    def error(self) -> float:
+        """The standard error of the mean."""
+        return math.sqrt(self._squares) / self.count
+
+    @property
+    def precise(self) -> bool:
+        return self.error <= PRECISION * self.mean
+
+    @property
+    def late(self) -> float:
+        """An answer hardly ever takes so long."""
+        return max(1.8 * self.mean, self.mean + 5 * self.error * math.sqrt(self.count))
+
+    def enough(self, limit: int) -> bool:
+        if self.count < max(LEAST_ANSWERS, 2 * limit):
+            return False
+        known = self.precise or self.count >= min(MOST_ANSWERS, 15 * limit)
+        return known and self.count * self.mean >= LEAST_SECONDS * limit
+
+    def above(self, other: "Latencies", factor: float) -> bool:
+        """By this factor, and by more than chance."""
+        error = math.hypot(self.error, other.error)
+        return self.mean > max(factor * other.mean + error, other.mean + 2.5 * error)
 
 
 class AdaptiveLimit:
-    """`round`: its number. Only requests that began in this round tell something about the limit."""
+    """`round`: its number. A request belongs to the round in which it began."""
 
     def __init__(self) -> None:
-        self.round = 0
-        self._limit, self._base, self._growth = 1.0, math.inf, TOLERANCE
-        self._latencies: list[float] = []
-        self._errors = 0
+        self.round, self.value = 0, 1
+        self._phase: Literal["drain", "climb", "hold"] = "drain"
+        self._base, self._seen = Latencies(), Latencies()
+        self._step = MOST_STEP
+        self._errors = self._late = self._wait = 0
+        self._before_late = 1
+        self._held = self._jitter = 0.0
+        """The latency of the last round if it held the limit; by which share such rounds differ."""
 
     @property
-    def value(self) -> int:
-        return int(self._limit)
+    def allowed(self) -> int:
+        """After a late answer its permit stays unused until the next answer tells more."""
+        return max(1, self.value - self._late) if self._phase != "drain" else self.value
 
-    def observe(self, seconds: float, *, overloaded: bool, most: int) -> None:
-        """Count an answer. `most`: what the limit may grow to."""
+    def observe(self, seconds: float, *, overloaded: bool, began: int, most: int) -> None:
+        """Count an answer. `began`: its round. `most`: what the limit may grow to."""
+        self.value = min(self.value, most)
         if overloaded:
-            self._errors += 1
-        else:
-            self._latencies.append(max(seconds, 1e-6))
-        answers = len(self._latencies) + self._errors
-        if answers < max(self.value, LEAST_ANSWERS):
+            self._errors += began == self.round
+            if self._errors >= max(TOO_MANY, ERROR_SHARE * self._seen.count):
+                self._back_off()
             return
-        if self._errors:
-            self._growth = 1.0
-            self._scale(max(0.5, BACKOFF * (1 - self._errors / answers)), most)
-            return
-        mean = sum(self._latencies) / answers
-        error = math.dist(self._latencies, [mean] * answers) / answers
-        if error <= PRECISION * mean or answers >= MOST_ANSWERS:
-            # The least of many means is too low by chance, so each counts with two standard errors more.
-            high = mean + 2 * error
-            faster = self.value > 1 and high * TOLERANCE < self._base
-            self._base = min(high, self._base) if self.value > 1 else high
-            self._scale(0.5 if faster else min(self._growth, TOLERANCE * self._base / mean), most)
+        if self._phase != "drain" or (self._late and began != self.round):
+            self._watch(seconds)
+        if began == self.round:
+            self._seen.add(max(seconds, 1e-6))
+            if self._seen.enough(self.value):
+                self._end_round(most)
 
-    def _scale(self, factor: float, most: int) -> None:
-        self._limit = max(1.0, min(self._limit * factor, most))
-        self._growth = min(TOLERANCE, self._growth + RECOVERY)
-        self._latencies, self._errors = [], 0
-        self.round += 1
+    def _watch(self, seconds: float) -> None:
+        """A queue that has formed suddenly shows its whole length only with its last answer."""
+        if not self._late:
+            self._before_late = self.value
+        self._late = self._late + 1 if seconds > self._base.late * self._slack else 0
+        if self._late >= TOO_MANY:
+            served = int(self._before_late * self._base.mean / seconds)
+            if self._phase != "drain" or max(1, served) < self.value:
+                self._phase, self._step = "drain", MOST_STEP
+                self._begin(served)
+
+    def _back_off(self) -> None:
+        self._step = max(-MOST_STEP, min(-LEAST_STEP, 2 * self._step))
+        self._wait = min(MOST_HELD, 2 * self.value)
+        self._begin(int(self.value * (1 + self._step)))
+
+    def _end_round(self, most: int) -> None:
+        if self._phase == "drain":
+            self._phase, self._base, self._late, self._wait = "climb", self._seen, 0, 0
+        self._measure_jitter()
+        self._step, self._wait = max(LEAST_STEP, self._step), max(0, self._wait - 1)
+        limit, slack = self.value, self._slack
+        served = limit * min(1.0, slack * self._base.mean / self._seen.mean)
+        if self._base_is_stale():
+            self._phase, self._step, limit = "drain", 2 * LEAST_STEP, int(DRAINED * served / slack)
+        elif self._phase == "climb" and self._seen.above(self._base, QUEUED * slack):
+            limit = math.ceil(served - 0.2)
+            self._phase, self._wait = "hold", min(MOST_HELD if self._seen.precise else 2, 2 * limit - 1)
+        elif not self._wait:
+            limit, self._step = math.ceil(limit * (1 + self._step)), min(MOST_STEP, 1.2 * self._step)
+        self._begin(min(limit, most))
+
+    def _base_is_stale(self) -> bool:
+        if self._phase == "hold" and (not self._wait or self._seen.above(self._base, CHANGED * self._slack)):
+            return True
+        return self._base.above(self._seen, CHANGED * self._slack)
+
+    def _measure_jitter(self) -> None:
+        before, self._held = self._held, self._seen.mean if self._phase == "hold" else 0.0
+        if before and self._held:
+            self._jitter += 0.15 * (min(MOST_SLACK, abs(self._held / before - 1)) - self._jitter)
+
+    @property
+    def _slack(self) -> float:
+        """If the latency varies under one limit, only a longer queue can be told from chance."""
+        return 1 + min(MOST_SLACK, 6 * max(0.0, self._jitter - USUAL_JITTER))
+
+    def _begin(self, limit: int) -> None:
+        self.round, self.value = self.round + 1, max(1, limit)
+        self._seen, self._errors = Latencies(), 0

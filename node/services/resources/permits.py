@@ -2,19 +2,19 @@
 
 The node that gives the turns of a key also gives its permits, under the same lock, first come first served. A shard
 renews its permit while its request is open. So the permit of a dead shard ends, and a node that takes over learns of
-the open requests while it waits for the lock.
+the open requests before it gives the first permit.
 """
 
 import asyncio
 import contextlib
 import dataclasses
-from collections import defaultdict
 from typing import Any
 
 import msgspec
 
 from node.clock import boottime
 from node.config.setting import Setting
+from node.execution.shared_rate import RENEWAL
 from node.problems import refuse
 from node.schema import Count
 from node.service import Host
@@ -33,6 +33,8 @@ TARGET_CONCURRENCY: Setting[Concurrency | None] = Setting(
     None,
     "Requests that all tasks with this `rate_key` may have open at once, such as `{max = 16, adaptive = true}`.",
 )
+CLIENT = "@"
+"""Begins the id of a permit that a client of the API holds."""
 
 
 @dataclasses.dataclass
@@ -45,15 +47,23 @@ class _Claim:
 
 
 class Permits:
-    """Of one key, by the ids that shards give their requests."""
+    """Of one key, by the ids that shards give their requests. `opens`: no permit is given before that time."""
 
-    def __init__(self) -> None:
+    def __init__(self, opens: float = 0.0) -> None:
+        self._opens = opens
         self.open: dict[str, _Claim] = {}
         self.waiting: dict[str, _Claim] = {}
         self._adaptive = AdaptiveLimit()
 
+    @property
+    def holders(self) -> list[str]:
+        return [request[1:] for request in self.open if request[0] == CLIENT]
+
     def limit(self, setting: Concurrency) -> int:
-        return min(self._adaptive.value, setting.max) if setting.adaptive else setting.max
+        """Clients report no latency. If they could use up an adaptive limit, it would never grow again."""
+        return (
+            min(self._adaptive.allowed + len(self.holders), setting.max) if setting.adaptive else setting.max
+        )
 
     def claim(self, request: str, now: float) -> asyncio.Event:
         """Queue the request, or keep its place. The event is set when it has a permit."""
@@ -68,13 +78,19 @@ class Permits:
         """`outcome`: the seconds of the request, and whether the target was overloaded."""
         self.waiting.pop(request, None)
         claim = self.open.pop(request, None)
-        if setting.adaptive and outcome and claim and claim.round == self._adaptive.round:
-            most = setting.max if self.waiting else self.limit(setting)  # an unused limit must not grow
-            self._adaptive.observe(outcome[0], overloaded=outcome[1], most=most)
+        if setting.adaptive and outcome and claim:
+            # An unused limit must not grow.
+            most = setting.max if self.waiting else min(self._adaptive.value, setting.max)
+            self._adaptive.observe(outcome[0], overloaded=outcome[1], began=claim.round, most=most)
+
+    def expire(self, now: float) -> None:
+        for claims in (self.open, self.waiting):
+            for request in [request for request, claim in claims.items() if claim.until <= now]:
+                del claims[request]
 
     def admit(self, setting: Concurrency, now: float) -> None:
         self.open = {request: claim for request, claim in self.open.items() if claim.until > now}
-        while self.waiting and len(self.open) < self.limit(setting):
+        while self.waiting and now >= self._opens and len(self.open) < self.limit(setting):
             request = next(iter(self.waiting))
             if (claim := self.waiting.pop(request)).until > now:
                 self.open[request], claim.round = claim, self._adaptive.round
@@ -84,7 +100,13 @@ class Permits:
 class SharedPermits:
     def __init__(self, host: Host, rates: SharedRates) -> None:
         self._host, self._rates = host, rates
-        self.permits: defaultdict[str, Permits] = defaultdict(Permits)
+        self.permits: dict[str, Permits] = {}
+
+    def tick(self, now: float) -> None:
+        for key, permits in list(self.permits.items()):
+            permits.expire(now)
+            if not (permits.open or permits.waiting or (self.setting(key) and self._rates.keeps(key))):
+                del self.permits[key]
 
     def setting(self, key: str) -> Concurrency | None:
         return self._host.settings.get(TARGET_CONCURRENCY, key)
@@ -103,6 +125,9 @@ class SharedPermits:
         key, request, now = arguments["key"], arguments["request"], boottime()
         if (setting := self.setting(key)) is None:
             return True
+        if key not in self.permits:  # the lock may be free at once, long before the next renewals arrive
+            alone = len(self._host.core.ownership.members) == 1
+            self.permits[key] = Permits(now if alone else now + 2 * RENEWAL)
         permits, lock, given = self.permits[key], self._rates.hold(key, now), None
         match arguments["action"]:
             case "claim":

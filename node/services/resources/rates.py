@@ -13,6 +13,7 @@ import math
 import uuid
 from typing import Any
 
+from gossip.identity import NodeId
 from node.clock import boottime
 from node.config.setting import Setting
 from node.problems import Refused, refuse
@@ -46,6 +47,13 @@ class Turns:
     given: float = 0
     trouble: str = "its lock is not held yet"
     renewal: asyncio.Task[None] | None = None
+    per_second: float = 0.0
+    _measured: tuple[float, float] = (-math.inf, 0)
+
+    def measure(self, now: float) -> None:
+        """Set `per_second` from the turns since the last call."""
+        (then, given), self._measured = self._measured, (now, self.given)
+        self.per_second = round((self.given - given) / (now - then), 1)
 
     def take(self, amount: float, rate: float, now: float) -> tuple[bool, float]:
         """Whether there is a turn; and the seconds until it, or until asking again makes sense. Raises Refused."""
@@ -74,13 +82,25 @@ class SharedRates:
         """Get a turn for a shard on this node."""
         return await self.call_keeper("rate.give", arguments)
 
-    async def call_keeper(self, operation: str, arguments: dict[str, Any]) -> Any:
-        """The answer of the node that gives the turns of the key. Raises Refused."""
+    def _keeper(self, key: str) -> NodeId:
         ownership = self._host.core.ownership
         storing = [node for node in ownership.live() if ownership.members[node].meta.weight]
-        keeper = choose(arguments["key"], dict.fromkeys(sorted(storing or ownership.live()), 0.0))
+        return choose(key, dict.fromkeys(sorted(storing or ownership.live()), 0.0)) or ownership.me
+
+    def keeps(self, key: str) -> bool:
+        """Whether this node gives the turns of the key."""
+        return self._keeper(key) == self._host.core.ownership.me
+
+    def tick(self, now: float) -> None:
+        for turns in self.turns.values():
+            turns.measure(now)
+
+    async def call_keeper(self, operation: str, arguments: dict[str, Any]) -> Any:
+        """The answer of the node that gives the turns of the key. Raises Refused."""
         try:
-            return await self._host.rpc.call(keeper or ownership.me, operation, arguments, timeout=AHEAD)
+            return await self._host.rpc.call(
+                self._keeper(arguments["key"]), operation, arguments, timeout=AHEAD
+            )
         except NoAnswer as error:
             raise refuse(503, "no-turn", str(error)) from None
 

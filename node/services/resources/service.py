@@ -1,56 +1,43 @@
-"""Applies the limits that the settings put on nodes and targets."""
+"""Applies the limits that the settings put on nodes, tenants, tasks and targets."""
 
+import asyncio
 from collections.abc import Iterable, Sequence
 
-from node.config.setting import Setting
-from node.config.values import LEAST_MEMORY
-from node.execution.shared_rate import rate_name
+from node.clock import boottime
+from node.execution.shared_rate import RENEWAL, rate_name
 from node.problems import refuse
-from node.schema import Count, Volume
 from node.service import Host, Metric, Service
+from node.services.resources import routes
+from node.services.resources.allocations import Allocations
+from node.services.resources.limits import LIMITS, apply_limits
 from node.services.resources.permits import TARGET_CONCURRENCY, SharedPermits
 from node.services.resources.rates import RATES, SharedRates
+from node.services.resources.status import Status
 from node.spec.effective import decode_spec
-
-CONCURRENCY: Setting[int | None] = Setting(
-    "limits.concurrency",
-    Count,
-    None,
-    "The most shards that each node runs at once. It cannot exceed `resources.concurrency` of a node.",
-)
-NODE_CONCURRENCY: Setting[int | None] = Setting(
-    "limits.concurrency.*", Count, None, "The most shards that the node with this name runs at once."
-)
-
-
-def _enough(memory: int) -> None:
-    if memory < LEAST_MEMORY:
-        raise ValueError(f'must be at least {LEAST_MEMORY >> 20} MiB, such as "2GiB"')
-
-
-MEMORY: Setting[int | None] = Setting(
-    "limits.worker_memory",
-    Volume,
-    None,
-    "The most memory that a worker may use. It cannot exceed `resources.worker_memory` of a node.",
-    check=_enough,
-)
 
 
 class Resources(Service):
-    settings = (CONCURRENCY, NODE_CONCURRENCY, MEMORY, RATES, TARGET_CONCURRENCY)
+    routes = routes.ROUTES
+    settings = (*LIMITS, RATES, TARGET_CONCURRENCY)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
-        host.settings.listen("limits.", self._limit_node)
+        for prefix in ("limits.", "memory."):
+            host.settings.listen(prefix, lambda: apply_limits(host))
         self._rates = SharedRates(host)
         self._permits = SharedPermits(host, self._rates)
+        self._allocations = Allocations(host, self._permits)
+        status = Status(host, self._rates, self._permits)
+        self.parts = (self._allocations, status)
         self.calls = {
+            "resources.status": status.of_mesh,
+            "resources.use": status.of_node,
             "rate.ask": self._rates.ask,
             "rate.give": self._rates.give,
             "permit.limits": self._permits.limits,
             "permit.ask": self._permits.ask,
             "permit.give": self._permits.give,
+            "permit.record": self._allocations.record,
         }
         self.checks = (self._check_rate_keys,)
 
@@ -76,10 +63,8 @@ class Resources(Service):
             if (setting := self._permits.setting(key))
         ]
 
-    def _limit_node(self) -> None:
-        core, settings = self.host.core, self.host.settings
-        most = settings.get(NODE_CONCURRENCY, self.host.config.node.name) or settings.get(CONCURRENCY)
-        own = core.config.concurrency if "collect" in self.host.config.node.roles else 0
-        core.executor.concurrency = min(most or own, own)
-        memory = self.host.config.resources.worker_memory
-        self.host.limit_memory(min(settings.get(MEMORY) or memory, memory))
+    async def run(self) -> None:
+        while True:
+            self._rates.tick(boottime())
+            self._permits.tick(boottime())
+            await asyncio.gather(self._allocations.renew(), asyncio.sleep(RENEWAL))

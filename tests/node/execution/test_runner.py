@@ -222,7 +222,7 @@ async def test_a_worker_that_takes_too_much_memory_is_ended(desk: Desk) -> None:
     job_ = job(SLOW, FILE)
     desk.runner.submit(job_)
     await desk.until(lambda: any(report.position for report in desk.reports))
-    desk.runner._pool.memory = 1 << 20
+    desk.runner.memory.of_worker = 1 << 20
     report = await desk.ended(job_.key)
     assert (report.state, report.code, report.retryable) == ("failed", "worker-died", True)
     assert "resources.worker_memory = 1 MiB" in report.error

@@ -1,6 +1,7 @@
 """Tasks with one `rate_key` share its permits. `make bench-concurrency` measures the adaptive limit."""
 
 import asyncio
+import math
 import random
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -11,11 +12,13 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from node.client.client import Client, encode
+from node.client.resources import ResourceUse
 from node.services.resources.adaptive_limit import AdaptiveLimit
 from node.services.resources.permits import Concurrency, Permits
 from node.services.resources.rates import TTL
 from tests.node.running import RunningNode, over, ready
 from tests.node.transport.kit import until
+from tests.scenarios import mesh
 
 
 def settled(limit: AdaptiveLimit, latency: Callable[[int], float | None]) -> float:
@@ -23,7 +26,7 @@ def settled(limit: AdaptiveLimit, latency: Callable[[int], float | None]) -> flo
     values = []
     for _ in range(6000):
         seconds = latency(limit.value)
-        limit.observe(seconds or 0, overloaded=seconds is None, most=64)
+        limit.observe(seconds or 0, overloaded=seconds is None, began=limit.round, most=64)
         values.append(limit.value)
     return sum(values[3000:]) / 3000
 
@@ -45,6 +48,29 @@ def test_the_limit_stays_near_where_errors_begin() -> None:
 def test_scattered_latency_is_no_overload() -> None:
     chance = random.Random(1)
     assert 55 <= settled(AdaptiveLimit(), lambda _: chance.expovariate(10)) <= 64
+
+
+def test_rare_errors_are_no_overload() -> None:
+    chance = random.Random(1)
+    assert settled(AdaptiveLimit(), lambda n: 0.1 * max(1, n / 20) if chance.random() > 0.02 else None) >= 18
+
+
+def test_a_sudden_queue_lowers_the_limit_before_the_round_ends() -> None:
+    limit = AdaptiveLimit()
+    settled(limit, lambda n: 0.1 * max(1, n / 20))
+    began = limit.round
+    for place in range(1, limit.value + 1):
+        limit.observe(0.1 * place, overloaded=False, began=began, most=64)
+    assert limit.allowed == 1
+
+
+def test_a_node_that_takes_over_waits_for_the_renewals() -> None:
+    permits, one = Permits(opens=2), Concurrency(max=1)
+    permits.claim("new", 0)
+    permits.admit(one, 0)
+    permits.renew("old", 1)
+    permits.admit(one, 2)
+    assert list(permits.open) == ["old"]
 
 
 def test_permits_are_given_in_order_and_end_unless_they_are_renewed() -> None:
@@ -115,3 +141,31 @@ async def test_tasks_wait_until_the_limit_is_raised(
         await until(lambda: len(requests) == 3, "the new permit is used")
         go.set()
         assert {(await over(client, task)).state for task in tasks} == {"succeeded"}
+
+
+async def test_the_limit_falls_when_a_real_target_answers_503(
+    node: RunningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.services.resources.adaptive_limit.Latencies.late", math.inf)
+    monkeypatch.setattr("node.services.resources.adaptive_limit.Latencies.above", lambda *_: False)
+    status = 200
+
+    async def answer(_: web.BaseRequest) -> web.Response:
+        await asyncio.sleep(0.03)
+        return web.json_response([{"n": random.random()}], status=status)
+
+    async def limit_is(number: int) -> bool:
+        uses = await client.request("GET", "/v1/resources", list[ResourceUse])
+        return any(use.name == "ill" and use.limit == number for use in uses)
+
+    await ready(node.app)
+    async with RawTestServer(answer) as target, Client([node.url]) as client:
+        value = Concurrency(max=3, adaptive=True)
+        await client.request("PUT", "/v1/config/concurrency.ill", dict, body=encode({"value": value}))
+        source = {"plugin": "http", "url": str(target.make_url("/")), "params": {"page": "{page}"}}
+        task = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": "ill"}}
+        for _ in range(8):
+            await client.submit({**task, "retry": {"delay": 0.05}})
+        await mesh.until(lambda: limit_is(3), "the limit has grown", 60)
+        status = 503
+        await mesh.until(lambda: limit_is(1), "the limit has fallen", 60)

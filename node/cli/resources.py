@@ -1,0 +1,108 @@
+"""The commands for resources: see the limits and their use, take a permit, and give it back."""
+
+import time
+from typing import Annotated, Any
+from urllib.parse import quote
+
+from cyclopts import Parameter
+
+from node.cli.failures import OK, USAGE, Failure
+from node.cli.output import emit
+from node.cli.session import DEFAULT, Endpoint, Output, call
+from node.client.client import Client, ProblemError, encode
+from node.client.resources import Allocation, ResourceUse
+from node.spec.units import duration, duration_text
+
+Key = Annotated[str, Parameter(name="key", help="The rate_key of the target.")]
+Holder = Annotated[str, Parameter(name="holder", help="Your name for the permit.")]
+Tenant = Annotated[str | None, Parameter(help="The tenant of the key.")]
+
+
+def status(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+    """Show the limits of nodes, tenants, tasks and targets, and their use. `collect config set` changes a limit.
+
+    For example:
+
+        collect resources
+    """
+    found = call(endpoint, lambda client: client.request("GET", "/v1/resources", list[ResourceUse]))
+    emit(found, [_row(use) for use in found], output)
+    return OK
+
+
+def allocate(
+    key: Key,
+    holder: Holder,
+    /,
+    *,
+    ttl: str = "1m",
+    wait: str = "1m",
+    tenant: Tenant = None,
+    endpoint: Endpoint = DEFAULT,
+) -> int:
+    """Take a permit of a target for a program of your own, or renew it. Tasks then have one permit less.
+
+    For example:
+
+        collect resources allocate shop my-export --ttl 10m
+
+    Args:
+        ttl: How long to hold the permit, from 1s to 1d.
+        wait: How long to wait for it.
+    """
+    try:
+        end = time.monotonic() + duration(wait)
+    except ValueError as error:
+        raise Failure(f"--wait: {error}", USAGE) from None
+    path, query = _path(key, holder), {"tenant": tenant}
+
+    async def ask(client: Client) -> Allocation:
+        while True:
+            try:
+                return await client.request("PUT", path, Allocation, query=query, body=encode({"ttl": ttl}))
+            except ProblemError as error:
+                if error.problem.status != 409 or time.monotonic() > end:
+                    raise
+
+    seconds = call(endpoint, ask).expires_in
+    print(
+        f"{key}: {holder} "
+        + (f"holds a permit for {duration_text(seconds)}" if seconds else "may send one request")
+    )
+    return OK
+
+
+def release(key: Key, holder: Holder, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> int:
+    """Give a permit back before it expires.
+
+    For example:
+
+        collect resources release shop my-export
+    """
+    call(
+        endpoint,
+        lambda client: client.request("DELETE", _path(key, holder), Allocation, query={"tenant": tenant}),
+    )
+    print(f"{key}: {holder} holds no permit now")
+    return OK
+
+
+def _path(key: str, holder: str) -> str:
+    return f"/v1/resources/{quote(key, safe='')}/permits/{quote(holder, safe='')}"
+
+
+def _row(use: ResourceUse) -> dict[str, Any]:
+    return {
+        "setting": use.setting,
+        "node": use.node,
+        "used": _amount(use, use.used),
+        "limit": _amount(use, use.limit),
+        "waiting": use.waiting,
+        "holders": ", ".join(use.holders) or None,
+    }
+
+
+def _amount(use: ResourceUse, amount: float) -> str:
+    if use.resource == "memory":
+        return f"{amount / 2**20:,.0f} MiB"
+    return f"{amount:g}/s" if use.resource == "rate" else f"{amount:,.0f}"

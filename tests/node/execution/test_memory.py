@@ -1,0 +1,23 @@
+"""Workers share the memory of their node, tenant, task and target."""
+
+from node.execution.memory import PER_WORKER, MemoryLimits, Scope
+
+TENANT, TASK = Scope("tenant", "a"), Scope("task", "a:b")
+
+
+def test_only_the_largest_worker_under_a_limit_ends() -> None:
+    memory, workers = MemoryLimits(), [((), 900), ((TENANT,), 70), ((TASK, TENANT), 50)]
+    for limits, ended in (
+        ({TENANT: 120, TASK: 50}, []),
+        ({TENANT: 119, TASK: 50}, [1]),
+        ({TENANT: 119, TASK: 49}, [2]),
+        ({Scope("node", "n"): 1000}, [0]),
+    ):
+        memory.limits = limits
+        assert [index for index, _ in memory.check(workers)] == ended
+
+
+def test_a_small_limit_gets_few_workers() -> None:
+    memory = MemoryLimits()
+    memory.limits = {TENANT: 3 * PER_WORKER, TASK: 1}
+    assert [memory.workers(scopes, 8) for scopes in ((), (TENANT,), (TASK, TENANT))] == [8, 3, 1]
