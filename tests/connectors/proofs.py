@@ -16,6 +16,9 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from tests.connectors.programs import installed
+from tests.docs import shop
+from tests.docs.tasks import WITH_CONNECTORS, run_tasks
+from tests.plugins.databases import Base
 from tests.plugins.http_server import serving
 from tests.scenarios.mesh import Mesh, finished, holders, look, submit, until, written
 from tests.servers import program
@@ -237,3 +240,21 @@ async def test_a_crawl_finds_what_wget_finds(tmp_path: Path) -> None:
         pages = sorted(url.split("/", 3)[3] for url in stored(mesh, "url"))
         print(f"\npython3-doc: {len(pages)} pages")
         assert pages == await asyncio.to_thread(found_by_wget, url, tmp_path / "wget")
+
+
+async def test_the_tasks_of_the_documentation(tmp_path: Path, mariadb: str, api: str) -> None:
+    base = Base(mariadb)
+    shop.fill_mysql(base)
+    base.run("CREATE TABLE customers LIKE orders")
+    mesh = mesh_with(tmp_path, "tap-mysql")
+    with mesh.config.open("a") as config:
+        config.write(f'target-csv = ["{installed("target-csv")}"]\n')
+        config.write(f'airbyte-cdk = ["{installed("source-declarative-manifest")}"]\n')
+    (mesh.root / "connectors").mkdir()
+    shutil.copy(Path(__file__).with_name("manifest.yaml"), mesh.root / "connectors" / "tickets.yaml")
+    addresses = {
+        '"db.example.org", port = 3306': f'"127.0.0.1", port = {mariadb.rpartition(":")[2]}',
+        '"shop-': f'"{base.name}-',
+        "api_key =": f'url = "{api}", api_key =',
+    }
+    await run_tasks(mesh, WITH_CONNECTORS, addresses)

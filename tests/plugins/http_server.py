@@ -91,9 +91,11 @@ class Api:
 async def serving() -> AsyncIterator[Api]:
     made = Api()
     await made.start()
-    yield made
-    await made.pool.close()
-    await made.server.close()
+    try:
+        yield made
+    finally:
+        await made.pool.close()
+        await made.server.close()
 
 
 def always(response: Callable[[], web.Response]) -> Handler:

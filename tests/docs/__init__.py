@@ -1,0 +1,1 @@
+"""The documentation is true: its reference is made from the code, its tasks collect records, its commands work."""

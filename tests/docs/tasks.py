@@ -1,0 +1,79 @@
+"""Runs the tasks of the documentation on a real node, with the addresses of servers on this host."""
+
+import asyncio
+import json
+import re
+import tomllib
+from collections.abc import Mapping
+
+from node.cli import app
+from node.schema import TERMINAL, Run
+from tests.docs import shop
+from tests.docs.blocks import GUIDES, blocks
+from tests.plugins.http_server import serving
+from tests.scenarios.mesh import Mesh, look, until
+
+TASKS = {
+    f"{page.stem.lower()}-{number}": text
+    for page in GUIDES
+    for number, text in enumerate(blocks(page, "toml"), 1)
+    if "source" in tomllib.loads(text)
+}
+WITH_CONNECTORS = {name for name, text in TASKS.items() if re.search('plugin = "(singer|airbyte)"', text)}
+"""`make connectors` installs their programs and runs them."""
+WITH_SERVERS = {name for name, text in TASKS.items() if re.search(r'"(?!http)\w+://', text)}
+SECRETS = frozenset(re.findall(r'secret = "(\w+)"', "".join(TASKS.values())))
+
+
+async def run_tasks(mesh: Mesh, names: set[str], addresses: Mapping[str, str]) -> None:
+    """Start the node of `mesh`. Each task must write records and reject none. Each secret is `guest`.
+
+    `addresses`: patterns in the tasks, and what replaces them. `NAME` in a replacement is the name of the task.
+    """
+    assert names
+    shop.write_files(mesh.root)
+    with mesh.config.open("a") as config:
+        config.write('[network]\nallow = ["127.0.0.1"]\n')
+    (node,) = mesh.nodes
+    node.settle(node.place._replace(wrap=["env", *(f"COLLECT_SECRET_{name}=guest" for name in SECRETS)]))
+    async with serving() as site, mesh:
+        site.handler = shop.site
+        local = {
+            r'https://[^/"]+': site.url(""),
+            '"out/': '"out/NAME/',
+            r"every \d+\w": "every 365d",
+            **addresses,
+        }
+        await _collect(mesh, "config", "set", "rates.shop", "50/s")
+        started = [task for name in sorted(names) for task in await _start(mesh, name, local)]
+        errors = {task: error for task in started if (error := await _error(mesh, task))}
+        assert not errors, errors
+
+
+async def _collect(mesh: Mesh, *words: str) -> None:
+    assert await asyncio.to_thread(app.run, [*words, "--url", mesh.nodes[0].url]) == 0, words
+
+
+async def _start(mesh: Mesh, name: str, addresses: Mapping[str, str]) -> list[str]:
+    """Submit an example, and return the names of its tasks."""
+    text = TASKS[name]
+    for pattern, local in addresses.items():
+        text = re.sub(pattern, local.replace("NAME", name), text)
+    spec = tomllib.loads(text) | {"name": name}
+    file = mesh.folder / f"{name}.json"
+    file.write_text(json.dumps(spec))
+    await _collect(mesh, "submit", str(file))
+    if "schedule" in spec:
+        await _collect(mesh, "run", name)
+    return [f"{name}.{sink}" for sink in spec.get("sinks", ())] or [name]
+
+
+async def _error(mesh: Mesh, name: str) -> Run | None:
+    """The first run of the task, if it has gone wrong."""
+
+    async def ended() -> Run | None:
+        run = (await look(mesh.nodes[0], name)).run
+        return run if run and (run.error or run.state in TERMINAL) else None
+
+    run = await until(ended, f"the end of the task {name}", 180, 0.2)
+    return None if run.state == "succeeded" and run.records.written and not run.records.dead else run
