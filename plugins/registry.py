@@ -8,6 +8,7 @@ If two packages use one name, collect-node's own plugin wins, else the package t
 reports the other as broken.
 """
 
+import functools
 import importlib.metadata
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -77,15 +78,16 @@ class Registry:
     def installed(cls, points: Iterable[importlib.metadata.EntryPoint] | None = None) -> "Registry":
         """The plugins that the given entry points name; default: those of this environment. Imports nothing yet."""
         registry = cls()
+        known = (
+            importlib.metadata.entry_points() if points is None else importlib.metadata.EntryPoints(points)
+        )
         for kind in KINDS:
-            group = f"collect_node.{kind}s"
-            found = importlib.metadata.entry_points(group=group) if points is None else points
-            for point in sorted((p for p in found if p.group == group), key=_precedence):
+            for point in sorted(known.select(group=f"collect_node.{kind}s"), key=_precedence):
                 registry._register(kind, point)
         return registry
 
     def _register(self, kind: str, point: importlib.metadata.EntryPoint) -> None:
-        package, version = _origin(point)
+        package, version = _origin(point.dist)
         if (kind, point.name) not in self._entries:
             self._entries[kind, point.name] = _Entry(point.load, version)
             return
@@ -137,7 +139,7 @@ class Registry:
 
     def versions(self) -> dict[str, str]:
         """`kind:name` -> version of every working plugin. A node announces this list."""
-        return {info.kind + ":" + info.name: info.version for info in self.describe() if info.error is None}
+        return {":".join(key): self.version(*key) for key in sorted(self._entries) if self.find(*key)}
 
     def describe(self) -> list[PluginInfo]:
         """All plugins by kind and name, broken ones with the reason. Imports every plugin."""
@@ -145,7 +147,7 @@ class Registry:
         return known + self._refused
 
     def broken(self) -> list[PluginInfo]:
-        return [info for info in self.describe() if info.error is not None]
+        return [self.info(*key) for key in sorted(self._entries) if not self.find(*key)] + self._refused
 
     def info(self, kind: str, name: str) -> PluginInfo:
         """One plugin that has a name here."""
@@ -208,11 +210,11 @@ def _loaded(kind: str, entry: _Entry) -> type[Any] | None:
 
 
 def _precedence(point: importlib.metadata.EntryPoint) -> tuple[bool, str, str, str]:
-    package, _ = _origin(point)
+    package, _ = _origin(point.dist)
     return (package != OWN, package or "", point.name, point.value)
 
 
-def _origin(point: importlib.metadata.EntryPoint) -> tuple[str | None, str | None]:
-    """Name and version of the package that declares the entry point."""
-    distribution = point.dist
+@functools.lru_cache(maxsize=32)
+def _origin(distribution: importlib.metadata.Distribution | None) -> tuple[str | None, str | None]:
+    """Name and version of a package. Reading either parses all its metadata again."""
     return (None, None) if distribution is None else (distribution.name, distribution.version)

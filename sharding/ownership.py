@@ -18,7 +18,7 @@ Dead regions. Another region takes over a region's tasks when both hold:
 """
 
 from collections import deque
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Mapping
 from typing import Annotated
 
 import msgspec
@@ -116,20 +116,15 @@ class Ownership:
         copy = self.placement.copy(slot) if at_home else replica
         return copy if copy is not None and self.ready(copy) else None
 
-    def stewards(self, claims: Iterable[tuple[int, Token]], now: float) -> list[NodeId | None]:
-        """The same as `steward` for many slots, for lists. Saves a hundredth of a second per list."""
-        first: dict[tuple[NodeId, ...], NodeId] = {}
-        stewards: list[NodeId | None] = []
-        for slot, claim in claims:
-            if claim != NO_TOKEN:
-                stewards.append(self.steward(slot, claim, now))
-                continue
-            owners = self.placement.owners(slot)
-            steward = first.get(owners) or self._first(slot, now)
-            if steward is not None and steward in owners and not self.placement.region_has_no_members(slot):
-                first[owners] = steward
-            stewards.append(steward)
-        return stewards
+    def stewards(self, slots: range, claims: Mapping[int, Token], now: float) -> list[NodeId | None]:
+        """`steward` for slots of one region. Those without a claim share few lists of replicas, so this is faster."""
+        replicas = list(map(self.placement.owners, slots))
+        at_home = not self.placement.region_has_no_members(slots[0])
+        first = {owners: next(filter(self.ready, owners), None) for owners in set(replicas) if at_home}
+        return [
+            (slot not in claims and first.get(owners)) or self.steward(slot, claims.get(slot, NO_TOKEN), now)
+            for slot, owners in zip(slots, replicas, strict=True)
+        ]
 
     def _recently_dead(self, holder: str, boot: int, now: float) -> bool:
         member = self.members.get(NodeId(holder))

@@ -148,8 +148,8 @@ class Core:
     def stewards_in(self, region: str) -> list[NodeId | None]:
         """The steward of each slot of the region, by slot number."""
         first = slot_in(region, 0)
-        claims = ((slot, self._claim(slot)) for slot in range(first, first + self.config.slots))
-        return self.ownership.stewards(claims, self._now)
+        claims = {slot: ledger.claim() for slot, ledger in self.replicator.ledgers.items()}
+        return self.ownership.stewards(range(first, first + self.config.slots), claims, self._now)
 
     def _claim(self, slot: int) -> Token:
         ledger = self.replicator.ledgers.get(slot)

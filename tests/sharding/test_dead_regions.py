@@ -81,7 +81,7 @@ def test_the_node_with_the_copy_stewards_the_slots_of_a_dead_region() -> None:
         copy = ownership.placement.copy(slot)
         assert ownership.steward(slot, NO_TOKEN, TAKEOVER - 1) is None
         assert ownership.steward(slot, NO_TOKEN, TAKEOVER) == copy is not None
-        assert ownership.stewards([(slot, NO_TOKEN)], TAKEOVER) == [copy]
+        assert ownership.stewards(range(slot, slot + 1), {}, TAKEOVER) == [copy]
 
 
 def test_a_task_stays_in_its_region_unless_it_names_another_place() -> None:
