@@ -52,7 +52,7 @@ help:
 	@echo "make lock   pin the newest versions of all packages, with their hashes"
 	@echo "make audit  known weaknesses of the pinned packages, and a bill of materials in dist/"
 
-PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 EXTRAS := --extra sql --extra amqp --extra s3 --extra parquet --extra web
 LOCK := uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header --no-annotate
 
@@ -64,7 +64,7 @@ $(VENV)/ready: pyproject.toml requirements-dev.lock
 
 $(SERVERS)/ready: Makefile
 	$(PYTHON) -m venv $(SERVERS)
-	$(SERVERS)/bin/python -m pip install --quiet --disable-pip-version-check 'moto[s3,server]==5.2.7' secantusdb==0.7.0b3
+	$(SERVERS)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile 'moto[s3,server]==5.2.7' secantusdb==0.7.0b3
 	@touch $@
 
 servers: $(SERVERS)/ready

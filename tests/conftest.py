@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
+from node.tuning import freeze_loaded
 from tests.dealing import dealt
 
 pytest_plugins = ["tests.servers"]
@@ -26,6 +27,7 @@ REQUIRE_ALL = os.environ.get("REQUIRE_ALL", "") not in ("", "0")
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items[:] = dealt(items, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), lambda item: item.nodeid)
+    freeze_loaded()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,6 +1,7 @@
 """The import rules of the design and the manners of the tree, read from the source."""
 
 import ast
+import functools
 import graphlib
 import sys
 from collections.abc import Iterator
@@ -54,8 +55,13 @@ def sources(folder: Path) -> list[Path]:
     return sorted(folder.rglob("*.py"))
 
 
-def imports(path: Path) -> Iterator[tuple[str, str]]:
+@functools.cache
+def imports(path: Path) -> list[tuple[str, str]]:
     """(module, name) of every import, wherever it stands; name is empty for `import module`."""
+    return list(_imports(path))
+
+
+def _imports(path: Path) -> Iterator[tuple[str, str]]:
     for found in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if isinstance(found, ast.Import):
             yield from ((alias.name, "") for alias in found.names)

@@ -69,7 +69,7 @@ def install(wheel: Path, folder: Path) -> Path:
     """The folder with the commands."""
     run(sys.executable, "-m", "venv", folder / "venv", cwd=folder)
     commands = folder / "venv" / "bin"
-    run(commands / "python", "-m", "pip", "install", "-q", "--disable-pip-version-check", wheel, cwd=folder)
+    run(commands / "python", "-m", "pip", "install", "-q", "--no-compile", wheel, cwd=folder)
     return commands
 
 
