@@ -18,12 +18,10 @@ from node.config.config import load
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
+from tests.docs.blocks import BLOCK, PLUGIN, TEXTS, TUTORIALS
 from tests.ports import free_ports
 from tests.reference import PAGES, ROOT, generated, plugins_of
 
-PLUGIN = ROOT / "examples" / "plugin"
-TEXTS = [ROOT / "README.md", ROOT / "examples" / "README.md", PLUGIN / "README.md", *PAGES]
-BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 TOML = {
     f"{page.relative_to(ROOT)} {number}": text
     for page in TEXTS
@@ -157,7 +155,7 @@ def test_the_messages_that_are_explained_exist() -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("pages", [["README.md", "docs/tutorial.md"], ["examples/README.md"]], ids=" ".join)
+@pytest.mark.parametrize("pages", TUTORIALS, ids=" ".join)
 def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
     """In one terminal, in a folder that has the examples."""
     shutil.copytree(ROOT / "examples", tmp_path / "examples")

@@ -161,7 +161,7 @@ def terminal(
         yield terminal
 
 
-@pytest.mark.parametrize("page", list(filter(commands, GUIDES)), ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [page for page in GUIDES if commands(page)], ids=lambda page: page.stem)
 def test_the_commands_of_a_page_work(page: Path, terminal: Terminal) -> None:
     """A reader pauses between commands: meanwhile a run ends, or the backup catches up. So the test tries again."""
     for line in commands(page):
