@@ -53,7 +53,7 @@ help:
 	@echo "make audit  known weaknesses of the pinned packages, and a bill of materials in dist/"
 
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
-EXTRAS := --extra sql --extra amqp --extra s3 --extra parquet --extra web
+EXTRAS := --extra sql --extra amqp --extra s3 --extra parquet --extra web --extra notify
 LOCK := uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header --no-annotate
 
 $(VENV)/ready: pyproject.toml requirements-dev.lock
