@@ -1,21 +1,32 @@
 """The whole screen for a snapshot: which panels, and how many lines each gets. Pure."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from rich.console import Group, RenderableType
 from rich.panel import Panel
-from rich.table import Table
+from rich.table import Column, Table
 from rich.text import Text
 
 from node.schema import Node, Task
 from tui import view
-from tui.panels import bar, bottom, events, header, help_page, members, plain, shards, state, tabs, tasks
+from tui.panels import (
+    FRAME,
+    bar,
+    bottom,
+    events,
+    header,
+    help_page,
+    members,
+    plain,
+    shards,
+    state,
+    tabs,
+    tasks,
+)
 from tui.view import Looking, Snapshot, Tab
 
 SMALL = 20
 """Lines for tasks and events below which the tasks need them all."""
-FRAME = 3
-"""Lines of a panel beside its rows: two borders and the column names."""
 
 
 def frame(
@@ -90,15 +101,24 @@ def _node(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[Renderabl
 
 
 def _node_facts(node: Node) -> Panel:
-    table = Table.grid(padding=(0, 3))
-    table.add_row("id", plain(node.id))
-    table.add_row("state", state(node.state))
-    table.add_row("addresses", plain("  ".join(f"{k} {v}" for k, v in sorted(node.addresses.items()))))
-    table.add_row("slots", f"{view.number(node.slots)}   version {node.version}   boot {node.boot}")
-    table.add_row("cpu", bar(node.load.get("cpu")))
-    table.add_row("plugins", plain("  ".join(sorted(node.plugins))))
-    table.add_row("note", plain(node.reason or "-"))
-    return Panel(table, title=plain(node.name), title_align="left", height=9)
+    facts = {
+        "id": node.id,
+        "state": state(node.state),
+        "addresses": "  ".join(f"{k} {v}" for k, v in sorted(node.addresses.items())),
+        "slots": f"{view.number(node.slots)}   version {node.version}   boot {node.boot}",
+        "cpu": bar(node.load.get("cpu")),
+        "plugins": " ".join(sorted({name.rpartition(":")[2] for name in node.plugins})),
+        "note": node.reason or "-",
+    }
+    return _facts(node.name, facts)
+
+
+def _facts(title: str, facts: Mapping[str, object]) -> Panel:
+    """A line for each."""
+    table = Table.grid(Column(no_wrap=True), Column(no_wrap=True, ratio=1), padding=(0, 3), expand=True)
+    for name, value in facts.items():
+        table.add_row(name, value if isinstance(value, Text) else plain(str(value)))
+    return Panel(table, title=plain(title), title_align="left")
 
 
 def _task(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[RenderableType]:
@@ -106,22 +126,24 @@ def _task(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[Renderabl
     if task is None or task.id != looking.ref:
         yield Text(f"{looking.ref}: asking…", style="bright_black")
         return
-    yield _task_facts(task, snapshot)
+    facts = _task_facts(task, snapshot)
+    yield _facts(f"{task.name or ''}  {task.id}".strip(), facts)
     rows = view.shards(snapshot)
     cursor = min(looking.cursor, max(0, len(rows) - 1))
-    yield shards(rows, task.run.shards if task.run else {}, height=max(1, room - 8 - FRAME), cursor=cursor)
+    yield shards(
+        rows, task.run.shards if task.run else {}, height=max(1, room - len(facts) - 2 - FRAME), cursor=cursor
+    )
 
 
-def _task_facts(task: Task, snapshot: Snapshot) -> Panel:
+def _task_facts(task: Task, snapshot: Snapshot) -> dict[str, object]:
     names = {node.id: node.name for node in snapshot.cluster.nodes} if snapshot.cluster else {}
     row = view.task_row(task, names)
-    table = Table.grid(padding=(0, 3))
-    table.add_row("state", state(row.state))
-    table.add_row("progress", bar(row.progress, 40))
-    table.add_row("records", f"{row.records}   {row.rate}   eta {row.eta}")
-    table.add_row("expected", view.expected(task))
-    table.add_row(
-        "kind", plain(f"{row.mode}   priority {row.priority}   tenant {task.tenant}   steward {row.steward}")
-    )
-    table.add_row("note", plain(row.note or "-"))
-    return Panel(table, title=plain(f"{row.name}  {task.id}"), title_align="left", height=8)
+    lag = "" if task.lag_s is None else f"   lag {view.duration(task.lag_s)}"
+    return {
+        "state": state(row.state),
+        "progress": bar(row.progress, 40),
+        "records": f"{row.records}   rate {row.rate}   eta {row.eta}{lag}",
+        **view.expected(task),
+        "kind": f"{row.mode}   priority {row.priority}   tenant {task.tenant}   steward {row.steward}",
+        "note": row.note or "-",
+    }

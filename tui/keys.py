@@ -164,8 +164,7 @@ def _move(looking: Looking, key: str, snapshot: Snapshot) -> Looking:
     if key == "tab" and looking.place == "cluster":
         return replace(looking, focus="members" if looking.focus == "tasks" else "tasks", cursor=0)
     if key == "esc":
-        marks = frozenset() if looking.place == "cluster" else looking.marks
-        return replace(looking, place="cluster", ref="", focus="tasks", cursor=0, marks=marks)
+        return _back(looking)
     if key in "123456789"[: looking.meshes] and looking.meshes > 1:
         return replace(
             looking, mesh=int(key) - 1, marks=frozenset(), place="cluster", ref="", focus="tasks", cursor=0
@@ -179,6 +178,19 @@ def _move(looking: Looking, key: str, snapshot: Snapshot) -> Looking:
         "t": {"command": "rate "},
     }
     return replace(looking, **changes.get(key, {}))
+
+
+def _back(looking: Looking) -> Looking:
+    """Return to the list. In the list, remove the marks, and then the filter."""
+    if looking.place != "cluster":
+        return replace(
+            looking, place="cluster", ref="", focus="tasks", cursor=looking.cursor_before, cursor_before=0
+        )
+    return (
+        replace(looking, marks=frozenset())
+        if looking.marks
+        else replace(looking, filter="", focus="tasks", cursor=0)
+    )
 
 
 def _rows(looking: Looking, snapshot: Snapshot) -> int:
@@ -199,4 +211,5 @@ def _enter(looking: Looking, snapshot: Snapshot) -> Looking:
     ref = selected_task(looking, snapshot) or ""
     if looking.place == "task" or not ref:
         return looking
-    return replace(looking, place="task", ref=ref, cursor=0)
+    before = looking.cursor if looking.place == "cluster" else 0
+    return replace(looking, place="task", ref=ref, cursor=0, cursor_before=before)

@@ -10,10 +10,11 @@ The last events, the help, and the bottom line.
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from rich.console import Console, ConsoleOptions, Group, JustifyMethod, RenderableType, RenderResult
 from rich.panel import Panel
-from rich.table import Table
+from rich.table import Column, Table
 from rich.text import Text
 
 from tui.keys import HELP
@@ -27,13 +28,19 @@ COLOURS = {
     "running": "cyan",
     "leased": "cyan",
     "succeeded": "green",
+    "late": "red",
+    "unusual": "yellow",
     "partial": "yellow",
     "paused": "magenta",
     "failed": "red",
     "cancelled": "bright_black",
 }
 
-WIDE = 100
+FRAME = 3
+"""Lines of a list beside its rows: two borders and the column names."""
+SHORTEST = 10
+"""Characters of a name or a note that is cut."""
+WIDE = 120
 """Characters of a terminal that has room for the columns in `SPARE`."""
 SPARE = frozenset({"region", "memory", "slots", "queued", "mode", "pr", "steward", "attempt", "position"})
 NUMBERS = frozenset(
@@ -55,7 +62,7 @@ def bar(share: float | None, width: int = 16) -> Text:
     if share is None:
         return Text("-", style="bright_black")
     full = round(max(0.0, min(1.0, share)) * width)
-    return Text.assemble(("━" * full, "green"), ("━" * (width - full), "bright_black"), f" {share:4.0%}")
+    return Text.assemble(("━" * full, "green"), ("─" * (width - full), "bright_black"), f" {share:4.0%}")
 
 
 def tabs(several: Sequence[Tab]) -> RenderableType:
@@ -82,9 +89,11 @@ def header(row: Header) -> RenderableType:
         f"{row.records_per_s} records/s",
         f"backlog {row.backlog}",
         f"eta {row.eta}",
-        Text(f"{row.source}  {row.age}", style="bold yellow" if row.stale else "bright_black"),
+        Text(row.age, style="bold yellow" if row.stale else "bright_black"),
     )
-    lines: list[RenderableType] = [line, Text(row.spark or " ", style="cyan", no_wrap=True)]
+    second = Table.grid(Column(no_wrap=True, ratio=1), Column(no_wrap=True), expand=True)
+    second.add_row(Text(row.spark, style="cyan"), Text(row.source, style="bright_black"))
+    lines: list[RenderableType] = [line, second]
     lines.append(Text(row.states or " ", no_wrap=True))
     for warning in row.warnings[:3]:
         text = plain("! " + warning)
@@ -94,43 +103,62 @@ def header(row: Header) -> RenderableType:
     return Group(*lines)
 
 
+@dataclass
 class Listing:
-    """A framed list. Each row has its number and its cells.
+    """A framed list with room for `height` rows. Each row has its number and its cells.
 
-    The column without a name takes the room that is left. `cursor`: the row to mark, None if this list has not the
-    focus.
+    The column without a name takes the room that is left. Its text for the marked row also stands in the lower border.
+    `cursor`: the row to mark, None if this list has not the focus.
     """
 
-    def __init__(
-        self,
-        columns: Sequence[str],
-        rows: Sequence[tuple[int, Sequence[RenderableType]]],
-        *,
-        cursor: int | None,
-        title: str,
-    ) -> None:
-        self.columns, self.rows, self.cursor, self.title = columns, rows, cursor, title
+    columns: Sequence[str]
+    rows: Sequence[tuple[int, Sequence[Text | str]]]
+    cursor: int | None
+    title: str
+    height: int
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        wide = options.max_width >= WIDE
-        kept = [at for at, name in enumerate(self.columns) if wide or name not in SPARE]
-        table = Table(expand=True, box=None, pad_edge=False, header_style="bold")
-        for name in (self.columns[at] for at in kept):
-            justify: JustifyMethod = "right" if name in NUMBERS else "left"
-            table.add_column(name, justify=justify, no_wrap=True, ratio=None if name else 1)
+        widths = self._widths(options.max_width)
+        table = Table(box=None, pad_edge=False, header_style="bold")
+        for at, width in widths.items():
+            justify: JustifyMethod = "right" if self.columns[at] in NUMBERS else "left"
+            table.add_column(self.columns[at], justify=justify, no_wrap=True, width=width)
         for index, cells in self.rows:
-            table.add_row(*(cells[at] for at in kept), style="reverse" if index == self.cursor else "")
-        border = "" if self.cursor is None else "cyan"
-        yield Panel(table, title=plain(self.title), title_align="left", border_style=border)
+            shown = (cells[at] if at else _shortened(cells[0], widths[0]) for at in widths)
+            table.add_row(*shown, style="reverse" if index == self.cursor else "")
+        note = Text.assemble(*(cells[-1] for index, cells in self.rows if index == self.cursor))
+        note.truncate(options.max_width - 6, overflow="ellipsis")
+        yield Panel(
+            table, title=plain(self.title), title_align="left", subtitle=note, subtitle_align="left",
+            border_style="" if self.cursor is None else "cyan", height=self.height + FRAME,
+        )  # fmt: skip
+
+    def _widths(self, screen: int) -> dict[int, int]:
+        """Column -> its width. Long names give way, so that states and numbers stay whole."""
+        widths = {
+            at: max([len(name), *(len(cells[at]) for _, cells in self.rows)])
+            for at, name in enumerate(self.columns)
+            if name and (screen >= WIDE or name not in SPARE)
+        }
+        left = screen - 2 - sum(width + 2 for width in widths.values())
+        widths[0] = min(widths[0], max(SHORTEST, widths[0] + left))
+        return widths | ({len(self.columns) - 1: left - 2} if left > SHORTEST else {})
+
+
+def _shortened(name: Text | str, width: int) -> Text | str:
+    """Without its middle, because ids differ at their ends."""
+    return name if len(name) <= width else Text.assemble(name[: (width - 1) // 2], "…", name[-(width // 2) :])
 
 
 def members(rows: Sequence[MemberRow], *, height: int, cursor: int | None) -> Listing:
     columns = ("name", "state", "region", "cpu", "memory", "slots", "running", "queued", "records/s", "")
     shown = [(at, _member(rows[at])) for at in window(len(rows), cursor or 0, height)]
-    return Listing(columns, shown, cursor=cursor, title=f"members  {counts(row.state for row in rows)}")
+    return Listing(
+        columns, shown, height=height, cursor=cursor, title=f"members  {counts(row.state for row in rows)}"
+    )
 
 
-def _member(row: MemberRow) -> list[RenderableType]:
+def _member(row: MemberRow) -> list[Text | str]:
     load = (row.memory, row.slots, row.running, row.queued, row.rate)
     return [plain(row.name), state(row.state), plain(row.region), bar(row.cpu, 8), *load, plain(row.note)]
 
@@ -140,11 +168,18 @@ def tasks(
 ) -> Listing:
     columns = ("task", "state", "mode", "pr", "progress", "records", "rate", "eta", "steward", "")
     shown = [(at, _task(rows[at], marks)) for at in window(len(rows), cursor or 0, height)]
-    return Listing(columns, shown, cursor=cursor, title=title)
+    return Listing(columns, shown, height=height, cursor=cursor, title=title)
 
 
-def _task(row: TaskRow, marks: frozenset[str]) -> list[RenderableType]:
-    facts = (row.mode, row.priority, bar(row.progress, 10), row.records, row.rate, row.eta)
+def _task(row: TaskRow, marks: frozenset[str]) -> list[Text | str]:
+    facts = (
+        row.mode,
+        row.priority,
+        state(row.trouble) if row.trouble else bar(row.progress, 8),
+        row.records,
+        row.rate,
+        row.eta,
+    )
     name = Text.assemble(("● " if row.id in marks else "", "bold yellow"), plain(row.name))
     return [name, state(row.state), *facts, plain(row.steward), plain(row.note)]
 
@@ -154,10 +189,10 @@ def shards(rows: Sequence[ShardRow], states: Mapping[str, int], *, height: int, 
     columns = ("shard", "state", "node", "attempt", "from .. to", "position", "records", "")
     shown = [(at, _shard(rows[at])) for at in window(len(rows), cursor, height)]
     title = "  ".join(["shards", *(f"{count:,} {name}" for name, count in states.items())])
-    return Listing(columns, shown, cursor=cursor, title=title)
+    return Listing(columns, shown, height=height, cursor=cursor, title=title)
 
 
-def _shard(row: ShardRow) -> list[RenderableType]:
+def _shard(row: ShardRow) -> list[Text | str]:
     place = (plain(row.node), row.attempt, plain(row.span), plain(row.position))
     return [plain(row.id), state(row.state), *place, row.records, plain(row.error)]
 
@@ -170,7 +205,7 @@ def events(lines: Sequence[str], *, height: int) -> Panel:
     )
     shown.no_wrap = True
     shown.overflow = "ellipsis"
-    return Panel(shown, title="events", title_align="left")
+    return Panel(shown, title="events", title_align="left", height=height + 2)
 
 
 def help_page() -> Panel:

@@ -1,18 +1,18 @@
 """What a snapshot of the mesh means for the eye: rows, sorted and filtered. Pure: no clock, no I/O."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from node.schema import TASK_STATES, Cluster, Node, Shard, Task
+from node.schema import TASK_STATES, Band, Cluster, Node, Shard, Task
 
 Place = Literal["cluster", "nodes", "node", "task"]
 SORTS = ("state", "name", "rate", "progress", "priority")
 RANKS = (("running",), ("failed", "partial"), ("pending", "paused", "scheduled"), ("succeeded", "cancelled"))
 """The order by state."""
-HISTORY = 60
+HISTORY = 48
 SPARKS = " ▁▂▃▄▅▆▇█"
 
 
@@ -33,7 +33,7 @@ class Control(NamedTuple):
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """What was last heard. `fetched`: when (seconds of the caller's clock), None: nothing yet.
 
-    `task`, `shards`: of the task that is looked at. `history`: records/s of the last minute, oldest first.
+    `task`, `shards`: of the task that is looked at. `history`: records/s of the last answers, oldest first.
     `url`: the node that answered. `trouble`: why the last attempt brought nothing, None when it did.
     `lines`: the text of `page`. `unsorted`: the nodes have too many tasks to sort them all.
     """
@@ -57,13 +57,14 @@ class Looking(msgspec.Struct, frozen=True, kw_only=True):
 
     `typing`: the filter as it is being typed, None when it is not. `command`: the same for what follows `:`.
     `asking`: what the user must confirm. `page`: covers the place; `scroll` is its first line. `marks`: ids of tasks.
-    `mesh`: which of `meshes` watched ones.
+    `mesh`: which of `meshes` watched ones. `cursor_before`: the row of the list to which Esc returns.
     """
 
     place: Place = "cluster"
     ref: str = ""
     focus: Literal["members", "tasks"] = "tasks"
     cursor: int = 0
+    cursor_before: int = 0
     filter: str = ""
     typing: str | None = None
     sort: str = "state"
@@ -118,6 +119,8 @@ class MemberRow(NamedTuple):
 
 
 class TaskRow(NamedTuple):
+    """`trouble`: a word for what its state does not tell: late, failed or unusual."""
+
     id: str
     name: str
     state: str
@@ -129,6 +132,7 @@ class TaskRow(NamedTuple):
     eta: str
     steward: str
     note: str
+    trouble: str
 
 
 class ShardRow(NamedTuple):
@@ -283,11 +287,18 @@ def task_row(task: Task, names: dict[str, str]) -> TaskRow:
         priority=str(task.priority),
         progress=run.progress if run else None,
         records=number(run.records.written) if run else "-",
-        rate=f"{number(run.rate)}/s" if run and run.rate is not None else "-",
+        rate=f"{number(run.rate)}/s" if run and run.rate is not None and not run.finished_at else "-",
         eta=duration(run.eta_s) if run and run.eta_s is not None else "-",
         steward=names.get(task.steward or "", task.steward or "-"),
         note=_remark(task) or task.reason or (run.error if run and run.error else "") or "",
+        trouble=_trouble(task),
     )
+
+
+def _trouble(task: Task) -> str:
+    if task.state != "scheduled" or task.run is None:
+        return "late" if task.late_s else ""
+    return "failed" if task.run.state == "failed" else "unusual" if task.run.anomalies else ""
 
 
 def _remark(task: Task) -> str:
@@ -296,12 +307,17 @@ def _remark(task: Task) -> str:
     return "; ".join(anomaly.text for anomaly in task.run.anomalies) if task.run else ""
 
 
-def expected(task: Task) -> str:
-    if task.forecast is None:
-        return "-"
-    records, seconds = task.forecast.records, task.forecast.seconds
-    took = f"{duration(seconds.low)} to {duration(seconds.high)}"
-    return f"{number(records.low)} to {number(records.high)} records in {took}"
+def expected(task: Task) -> dict[str, str]:
+    """What earlier runs predict, by its title."""
+
+    def band(of: Band, text: Callable[[float], str]) -> str:
+        low, high = text(of.low), text(of.high)
+        return low if low == high else f"{text(of.expected)} ({low} to {high})"
+
+    if (forecast := task.forecast) is None:
+        return {}
+    found = {"expected": f"{band(forecast.records, number)} records in {band(forecast.seconds, duration)}"}
+    return found | ({"ends in": band(forecast.ends_in, duration)} if forecast.ends_in else {})
 
 
 def shards(snapshot: Snapshot) -> list[ShardRow]:
@@ -358,7 +374,7 @@ def number(value: float | None) -> str:
 
 
 def duration(seconds: float) -> str:
-    return str(timedelta(seconds=round(seconds)))
+    return f"{seconds / 86_400:.1f} d" if seconds >= 86_400 else str(timedelta(seconds=round(seconds)))
 
 
 def short(value: Any, width: int = 24) -> str:

@@ -1,6 +1,7 @@
 """Fetches the state of the mesh over HTTP, and follows its events. Keeps the last state if a node dies."""
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -137,7 +138,8 @@ class Watcher:
             try:
                 async for event in self.client.events():
                     what = next(filter(None, map(event.data.get, ("name", "task", "node", "id"))), "")
-                    self.events.append(f"{event.kind}  {what}  {event.data.get('state', '')}".rstrip())
+                    told = (time.strftime("%X"), event.kind, what, *map(event.data.get, ("state", "error")))
+                    self.events.append("  ".join(map(str, filter(None, told))))
             except (Unreachable, ProblemError):
                 pass
             await asyncio.sleep(RETRY)

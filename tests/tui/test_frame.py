@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import pytest
 from rich.console import Console
 
-from node.schema import Run
+from node.schema import Band, Forecast, Records, Run
 from tests.tui.shapes import cluster, node, shard, snapshot, task
 from tui.frame import frame
 from tui.view import Control, Looking, Page, Snapshot, Tab
@@ -102,3 +102,23 @@ def test_text_from_elsewhere_is_drawn_as_it_is() -> None:
     text = "\n".join(draw(found, Looking()))
     assert "[red]x[/red]·[2J" in text
     assert "\x1b" not in text
+
+
+def test_a_long_name_hides_no_number_and_no_failure_on_a_small_screen() -> None:
+    failed = task(
+        "shop",
+        "scheduled",
+        run=Run(id="r", state="failed", records=Records(), shards={}, error="no such file"),
+    )
+    lines = draw(snapshot(tasks=(task("long-" * 12 + "end"), failed)), Looking(cursor=1), width=80, height=24)
+    words = " ".join(" ".join(lines).split())
+    assert "-end running ━━────── 25% 4,000 1,234/s 0:01:15" in words
+    assert "shop scheduled failed" in words
+    assert "no such file" in lines[22]
+
+
+def test_a_task_shows_its_forecast() -> None:
+    forecast = Forecast(records=Band(8, 9, 12), seconds=Band(5, 5, 5), ends_in=Band(1, 2, 3), learning=False)
+    text = "".join(draw(snapshot(task=task("a", forecast=forecast)), Looking(place="task", ref="local-a")))
+    assert "9 (8 to 12) records in 0:00:05" in text
+    assert "0:00:02 (0:00:01 to 0:00:03)" in text

@@ -134,3 +134,9 @@ def test_bytes_of_a_terminal() -> None:
     assert keys(b"\x1b") == ["esc"]
     assert keys(b"\x1b[5~\x01/\x1b[F") == ["pageup", "/", "end"]
     assert keys(b"\x1b[D\x1bOP\x1b[3~\x1b[[A") == [], "arrow left, F1, Delete, and F1 of a console"
+
+
+def test_esc_returns_to_the_same_row_and_then_removes_the_filter() -> None:
+    before = Looking(cursor=1, filter="local")
+    assert type_keys(before, "enter", "esc") == before
+    assert type_keys(before, "esc") == Looking()
