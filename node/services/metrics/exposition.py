@@ -1,7 +1,7 @@
 """Collects the metrics of all services for one answer, and limits the number of series.
 
-The first `MOST` values of a label have series of their own. All later values share the series `other`. That stays so
-for as long as the node runs, because no counter may decrease.
+The first `MOST` values of a label have series of their own, until there are `SERIES` series with labels. All later
+values share the series `other`. That stays so for as long as the node runs, because no counter may decrease.
 """
 
 from collections import defaultdict
@@ -13,8 +13,12 @@ from prometheus_client.registry import Collector
 
 from node.service import Metric, Service
 
-MOST = 20
-"""A tenant has 19 series, and some more if it uses the cache. So a node has about 500 at most."""
+MOST = 15
+"""A tenant has about 20 series."""
+SERIES = 410
+"""With the series `other` and those without labels, a node stays below 500."""
+FIXED = frozenset({"state", "level", "store", "version"})
+"""Labels whose few values are named in the code."""
 OTHER = "other"
 Family = CounterMetricFamily | GaugeMetricFamily
 
@@ -25,6 +29,7 @@ class Exposition:
     def __init__(self, services: Sequence[Service]) -> None:
         self._services = services
         self._values: dict[str, set[str]] = {}
+        self._series: set[tuple[str, ...]] = set()
 
     async def registry(self, tenant: str | None = None) -> CollectorRegistry:
         """The metrics of this moment. `tenant`: only the series that name it."""
@@ -36,9 +41,15 @@ class Exposition:
         return registry
 
     def _limited(self, metric: Metric) -> Metric:
-        return metric._replace(
-            labels={label: self._value(label, value) for label, value in metric.labels.items()}
-        )
+        if FIXED.issuperset(metric.labels):
+            return metric
+        labels = {label: self._value(label, value) for label, value in metric.labels.items()}
+        series = (metric.name, *labels.values())
+        if len(self._series) < SERIES:
+            self._series.add(series)
+        elif series not in self._series:
+            labels = {label: value if label in FIXED else OTHER for label, value in labels.items()}
+        return metric._replace(labels=labels)
 
     def _value(self, label: str, value: str) -> str:
         known = self._values.setdefault(label, set())

@@ -1,8 +1,10 @@
 """What Prometheus gets from a real node."""
 
 import re
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from contextlib import closing
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +15,12 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as text_format
 
 from node.client.client import Client
+from node.core.scheduling.run_counters import RunCounters
 from node.schema import Task
 from node.service import Metric, Service
+from node.services import SERVICES
 from node.services.metrics.exposition import MOST, Exposition
+from node.services.tasks.metrics import metrics_of
 from tests.node.core.desk import Desk
 from tests.node.host import host_of
 from tests.node.running import RunningNode, node, over, ready
@@ -173,3 +178,24 @@ async def test_many_tenants_share_series_that_never_decrease(tmp_path: Path) -> 
         tenants.reverse()
         service.runs = 2
         assert await runs() == {at: 2 * value for at, value in before.items()}
+
+
+async def test_a_crowded_node_has_fewer_than_500_series_and_loses_no_count(tmp_path: Path) -> None:
+    names = [f"n{number}" for number in range(30)]
+
+    class Crowd(Service):
+        async def metrics(self) -> Iterable[Metric]:
+            found = list(metrics_of(Counter((name, "failed") for name in names), RunCounters()))
+            for one, other, level in product(names, names, ("memory", "redis", "mesh", "miss")):
+                for name, labels in (
+                    ("cache_lookups", {"tenant": one, "kind": other, "level": level}),
+                    ("plugin_events", {"plugin": one, "event": other}),
+                ):
+                    found.append(Metric(f"collect_{name}_total", "counter", "", 1, labels))
+            return found
+
+    with closing(RunningNode(tmp_path, services=(*SERVICES, Crowd))) as own:
+        async with ClientSession(own.url, headers=own.headers) as http:
+            found = series(await scrape(http))
+    assert len(found) < 500
+    assert sum(value for (name, _), value in found.items() if "lookups" in name) == 30 * 30 * 4
