@@ -7,7 +7,7 @@ import zipfile
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from statistics import mean
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from hypothesis import given
@@ -25,6 +25,8 @@ FOUND = {0: 100, 0.5: 100, 0.7: 99, 0.8: 41, 1.3: 97, 2: 100}
 """A day's volume times this -> the percentage that must be found."""
 
 
+Series = list[tuple[dt.date, int]]
+
 volume = FIGURES["records"].baseline
 
 
@@ -34,36 +36,54 @@ def table() -> Any:
         return csv.read_csv(file)
 
 
-def streams(table: Any) -> list[list[int]]:
+def streams(table: Any) -> list[Series]:
     """Flights a day of the larger airlines and airports."""
     counts: dict[str, Counter[tuple[int, int]]] = defaultdict(Counter)
     for field in ("origin", "carrier", "dest"):
         for row in table.group_by([field, "month", "day"]).aggregate([([], "count_all")]).to_pylist():
             counts[f"{field} {row[field]}"][row["month"], row["day"]] = row["count_all"]
-    return [[each[day.month, day.day] for day in DAYS] for each in counts.values() if each.total() > 365 * 20]
+    return [
+        [(day, each[day.month, day.day]) for day in DAYS]
+        for each in counts.values()
+        if each.total() > 365 * 20
+    ]
 
 
-@flights.present
-def test_losses_and_doubles_are_found_in_real_volumes(table: Any) -> None:
+class Score(NamedTuple):
+    """`found`: as `FOUND`. `false`: alarms a month. `inside`: the share of values in the predicted band."""
+
+    days: int
+    found: dict[float, float]
+    false: float
+    inside: float
+
+
+def measure(series: Iterable[Series], holidays: set[dt.date]) -> Score:
     false, inside, found = [], [], defaultdict(list)
-    for values in streams(table):
+    for values in series:
         baseline = volume()
-        for day, value in zip(DAYS, values, strict=True):
-            season, learned = (6, day.weekday()), day >= DAYS[42]
+        for number, (day, value) in enumerate(values):
+            season, learned = (6, day.weekday()), number >= 42
             if learned and (band := baseline.predict(season)):
                 inside.append(band.low <= value <= band.high)
             before = pickle.dumps(baseline)
             alarm = baseline.add(season, value) is not None
-            if learned and not any(day.month == month and a <= day.day <= b for month, a, b in HOLIDAYS):
+            if learned and day not in holidays:
                 false.append(alarm)
                 for factor in FOUND:
                     copy = pickle.loads(before)
                     found[factor].append(copy.add(season, round(value * factor)) is not None)
     shares = {factor: round(100 * mean(hits), 1) for factor, hits in found.items()}
-    print(f"false alarms a month {30 * mean(false):.2f}, found {shares}, in the band {mean(inside):.1%}")
-    assert 30 * mean(false) <= 0.25
-    assert all(round(shares[factor]) >= least for factor, least in FOUND.items())
-    assert 0.75 <= mean(inside) <= 0.85
+    return Score(len(false), shares, 30 * mean(false), mean(inside))
+
+
+@flights.present
+def test_losses_and_doubles_are_found_in_real_volumes(table: Any) -> None:
+    holidays = {dt.date(2013, month, day) for month, a, b in HOLIDAYS for day in range(a, b + 1)}
+    print(score := measure(streams(table), holidays))
+    assert score.false <= 0.25
+    assert all(round(score.found[factor]) >= least for factor, least in FOUND.items())
+    assert 0.75 <= score.inside <= 0.85
 
 
 @flights.present
