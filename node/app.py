@@ -229,6 +229,7 @@ class App:
             refused=self._refused,
             notices=self._notices,
             plugins_of=runner.plugins_of,
+            run_trial=runner.run_trial,
             plugin_counts=runner.metrics,
             memory=runner.memory,
         )

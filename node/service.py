@@ -19,7 +19,7 @@ from node.api.route import Route
 from node.config.config import Config
 from node.config.setting import Setting
 from node.core.machine import Core
-from node.core.protocol.jobs import Job
+from node.core.protocol.jobs import Job, Report
 from node.execution.memory import MemoryLimits
 from node.execution.plugins import JobPlugins
 from node.execution.roots import FolderRoots
@@ -98,6 +98,7 @@ class Host:
     memory: MemoryLimits
     plugins_of: Callable[[Job], JobPlugins]
     """The plugins of a task, for work outside of its runs."""
+    run_trial: Callable[[Job, float], Awaitable[Report]]
     quotas: Quotas = dataclasses.field(default_factory=Quotas)
     services: "list[Service]" = dataclasses.field(default_factory=list)
 

@@ -1,12 +1,10 @@
 """`collect try`: reads the first records of a task's source, without a node and without writing anything."""
 
 import asyncio
-import collections
 import contextlib
 import os
-import sys
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -21,25 +19,13 @@ from node.cli.spec_files import read_specs
 if TYPE_CHECKING:
     from node.config.config import Config
     from node.execution.plugins import JobPlugins
+    from node.execution.trial import Sample
     from node.spec.check import Checked
 
 WITHIN = 60.0
 """Seconds that the source gets."""
 WIDE = 6
 """Columns that a table of records shows."""
-
-
-class Seen(msgspec.Struct, kw_only=True):
-    """The first records as the sinks would get them. `fields`: name -> type. `left_out`: reason ->
-    number.
-    """
-
-    source: str
-    shards: int
-    fields: dict[str, str]
-    records: list[dict[str, Any]]
-    left_out: dict[str, int]
-    sinks: list[str] = []
 
 
 def try_task(
@@ -102,59 +88,34 @@ def _checked(label: str, spec: dict[str, Any], config: "Config") -> list["Checke
         raise Failure(f"{label}: {problem_text(invalid(error.items, 'the task').problem)}", USAGE) from None
 
 
-async def _try(checked: "Checked", config: "Config", most: int) -> Seen:
+async def _try(checked: "Checked", config: "Config", most: int) -> "Sample":
     from node.execution.job import failure, where
+    from node.execution.trial import sample
 
     async with _plugins(checked, config) as job:
         try:
-            async with asyncio.timeout(WITHIN) as limit:
-                return await _seen(job, most)
+            return await sample(job, most, within=WITHIN, queues=True)
         except Exception as error:  # noqa: BLE001 -- a plugin may raise anything
-            if limit.expired():
-                raise Failure(f"the source has sent nothing within {WITHIN:g} seconds") from None
             fault = failure(error, f"source {job.source}", job.secret_values)
             place = "" if fault.expected else f"\n  at {where(error)}"
             raise Failure(clean(fault.message) + place) from None
 
 
-async def _seen(job: "JobPlugins", most: int) -> Seen:
-    collector: Any = await job.collector()
-    try:
-        if (check := getattr(collector, "check", None)) is not None:
-            await check()
-        plans = await collector.plan(job.request())
-        found, types, left_out = await _first(collector, job, plans, most)
-    finally:
-        await collector.shutdown()
-    return Seen(
-        source=job.source,
-        shards=len(plans),
-        fields=_types(found, types),
-        records=found[:most],
-        left_out=dict(+left_out),
-    )
-
-
 @contextlib.asynccontextmanager
 async def _plugins(checked: "Checked", config: "Config") -> AsyncIterator["JobPlugins"]:
     """The plugins of the task, as a node that starts here would run them."""
-    from node.core.protocol.jobs import Job, JobKey
     from node.execution.loop import Turn
     from node.execution.plugin_context import Tally
     from node.execution.plugins import JobPlugins, PluginHost
     from node.execution.programs import programs_of
     from node.execution.roots import roots_of
     from node.execution.secrets import Secrets
+    from node.execution.trial import trial_job
     from node.security.data_keys import secrets_cipher
-    from node.spec.effective import lower_bound
-    from plugins.api import Range, Since
     from plugins.http.session import Web
     from plugins.net import NetworkRules
     from plugins.registry import Registry
 
-    spec = checked.spec
-    since = None if spec.incremental is None else Since(spec.incremental.field, *lower_bound(spec, None))
-    wanted = None if spec.range is None else Range(**msgspec.structs.asdict(spec.range))
     rules = NetworkRules(**msgspec.structs.asdict(config.network))
     web = Web(rules)
     host = PluginHost(
@@ -170,65 +131,13 @@ async def _plugins(checked: "Checked", config: "Config") -> AsyncIterator["JobPl
         network=rules,
         programs=programs_of(config),
     )
-    job = Job(
-        key=JobKey("try", "try", "plan"), tenant=checked.tenant, spec=checked.data, token=(0, "", 0),
-        mode=spec.mode, range=wanted, since=since,
-    )  # fmt: skip
     try:
-        yield JobPlugins(job, host)
+        yield JobPlugins(trial_job(checked.data), host)
     finally:
         await web.close()
 
 
-async def _first(
-    collector: Any, job: "JobPlugins", plans: Sequence[Any], most: int
-) -> tuple[list[dict[str, Any]], dict[str, str], "collections.Counter[str]"]:
-    """The first records of the first shards after the transforms, the types that the source tells, and what is left
-    out.
-    """
-    from node.execution.dead_letters import DeadLetters
-    from node.execution.transforms import ShardTransforms
-    from plugins.api import CollectContext
-
-    transforms = ShardTransforms(job)
-    await transforms.open()
-    letters = DeadLetters("", allowed=sys.maxsize, keep=True, secrets=job.secret_values)
-    found, types, left_out = list[dict[str, Any]](), dict[str, str](), collections.Counter[str]()
-    for plan in plans:
-        context = CollectContext(request=job.request(), shard=plan, batch_records=max(most, 20))
-        async with contextlib.aclosing(collector.collect(context)) as batches:
-            async for batch in batches:
-                letters.add_rejected(batch, "")
-                types |= {} if job.spec.transform else batch.fields
-                made = letters.made
-                passed = transforms.apply(batch, letters)
-                for drop in (*batch.dropped, *passed.dropped):
-                    left_out[drop.reason] += drop.count
-                refused = letters.made - made
-                left_out["by a transform"] += len(batch.records) - len(passed.records) - refused
-                found += passed.records
-                if len(found) >= most:
-                    break
-        if len(found) >= most:
-            break
-    left_out.update(letter.reason for letter in letters.open)
-    return found, types, left_out
-
-
-def _types(records: Sequence[dict[str, Any]], known: dict[str, str]) -> dict[str, str]:
-    """Field -> type. Of a text also the type that all its values fit."""
-    from plugins.files.casts import kind_of
-
-    types = {}
-    for name in dict.fromkeys(name for record in records for name in record):
-        values = [record[name] for record in records if record.get(name) is not None]
-        kind = kind_of(values) if values else "empty"
-        fits = kind != "text" and all(isinstance(value, str) for value in values) and values
-        types[name] = known.get(name) or (f"text, fits {kind}" if fits else kind)
-    return types
-
-
-def _show(seen: Seen) -> None:
+def _show(seen: "Sample") -> None:
     print(facts({"source": seen.source, "shards": seen.shards, "would write to": ", ".join(seen.sinks)}))
     if not seen.records:
         print("\nthe source has no records for this task")
@@ -238,3 +147,5 @@ def _show(seen: Seen) -> None:
         print(f"\n{table([{name: record.get(name) for name in shown} for record in seen.records])}")
     for reason, count in seen.left_out.items():
         print(f"left out: {count:,} {clean(reason)}")
+    if seen.note:
+        print(seen.note)

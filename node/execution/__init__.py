@@ -14,6 +14,7 @@ delivery never depends on them.
     job              carries out one job; turns exceptions into error codes
     bundle           runs many small jobs of one shape, without a pipeline for each
     bundle_queue     runs the bundles of one process; dissolves a bundle if a member waits
+    trial            reads the first records of a source, without a sink
     pipeline         runs one shard: source -> transforms -> sinks -> commit
     transforms       sends batches through the transforms of a shard
     sinks            writes to the sinks of a shard and tracks the position of each

@@ -1,8 +1,8 @@
 """Carries out one job of any kind, and turns exceptions into error codes.
 
 Kinds: "plan" splits a run into shards, "shard" runs one of them, "publish" publishes a finished run, and
-"solo" runs the only shard of a task and publishes it. `failure` turns any exception into a code, a message
-without secrets, and whether to try again.
+"solo" runs the only shard of a task and publishes it. "try" reads the first records, and belongs to no run.
+`failure` turns any exception into a code, a message without secrets, and whether to try again.
 """
 
 import asyncio
@@ -21,6 +21,7 @@ from node.execution.pipeline import Pipeline
 from node.execution.plugins import JobPlugins, PluginHost
 from node.execution.progress import Progress
 from node.execution.secrets import clean, scrub
+from node.execution.trial import short_sample
 from plugins.api import (
     CollectError,
     Effect,
@@ -140,6 +141,9 @@ class JobRun:
             case "warm":
                 await self.control.wait(self._warm)
                 return {"state": "done"}
+            case "try":
+                self._step = f"source {self.plugins.source}"
+                return {"state": "done", "notes": msgspec.to_builtins(await short_sample(self.plugins))}
             case kind:
                 raise Permanent(
                     f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind"

@@ -24,7 +24,7 @@ from node.execution.job import GRACE, JobRun, refusal
 from node.execution.loop import JobLoop, StopReason, Turn
 from node.execution.memory import MemoryLimits
 from node.execution.plugin_context import Ask, AskLock, Tally
-from node.execution.plugins import Cadence, JobPlugins, PluginHost, Registry
+from node.execution.plugins import Cadence, JobPlugins, PluginHost, Registry, decode
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
 from node.execution.worker_pool import Pool, Worker
@@ -115,6 +115,7 @@ class Runner:
         self._numbers = itertools.count()
         self._prompt: set[tuple[str, ...]] = set()
         """Sources and sinks that have run a job together without waiting."""
+        self._trials: dict[JobKey, asyncio.Queue[Report]] = {}
         self._ended: asyncio.Event | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
@@ -229,6 +230,18 @@ class Runner:
 
     def plugins_of(self, job: Job) -> JobPlugins:
         return JobPlugins(self._with_policy(job), self._host)
+
+    async def run_trial(self, job: Job, seconds: float) -> Report:
+        """Run a job of the kind "try" in a worker, which is killed after `seconds`. The core hears nothing of it."""
+        reports = self._trials[job.key] = asyncio.Queue()
+        try:
+            scopes = self.memory.scopes(job, decode(job.spec))
+            self._pool.submit(self._with_policy(job), timeout=seconds, scopes=scopes)
+            return await reports.get()
+        except OSError as error:
+            return refusal(job, error)
+        finally:
+            del self._trials[job.key]
 
     async def start(self) -> None:
         """Start the timer that checks deadlines. Worker processes start on first use."""
@@ -366,6 +379,10 @@ class Runner:
             self._pool.stop(entry.job.key, drain=reason is StopReason.DRAIN)
 
     def _on_job_report(self, report: Report) -> None:
+        if report.key.kind == "try":
+            if report.key in self._trials:
+                self._trials[report.key].put_nowait(report)
+            return
         successor = self._end(report.key) if report.state != "progress" else None
         self._on_report(report)
         if successor is not None:

@@ -144,6 +144,7 @@ async def host_of(
                 refused=lambda: 0,
                 notices=tuple,
                 plugins_of=cast(Any, None),  # a desk runs no plugins
+                run_trial=cast(Any, None),
                 plugin_counts=dict,
                 memory=MemoryLimits(),
             )

@@ -257,7 +257,8 @@ class Leasing:
         ledger = self.table.replicator.ledger(group.slot)
         entry = ledger.batches[group.batch]
         if group.needs is None or entry.rivals:
-            group.needs = needs_of(effective.decode_spec(ledger.spec(group.batch, group.pending[0])), entry)
+            spec = effective.decode_spec(ledger.spec(group.batch, group.pending[0]))
+            group.needs = needs_of(spec, entry.roots, entry.origin)
         node = self._node_for_short(group.needs)
         if node is None:
             return 0

@@ -363,7 +363,7 @@ class Steward:
             before, work.desired = work.priority, wanted
             self.table.rates_changed[key] = work
             work.effective = effective(self.table.replicator.ledger(slot).spec(name, index), wanted)
-            work.needs = needs_of(work.effective.spec, entry)
+            work.needs = needs_of(work.effective.spec, entry.roots, entry.origin)
             if work.priority != before:
                 self.table.backlog.remove(work)
         if work.run is not None:

@@ -60,7 +60,7 @@ class LiveTask:
         """Runs that this steward has ended, and whose end may not be in the ledger yet."""
         self.seen_ms = 0
         self.wake_at = 0.0
-        self.needs = needs_of(effective.spec, entry)
+        self.needs = needs_of(effective.spec, entry.roots, entry.origin)
         self._past: PastRuns | None = None
         self._speeds: Speeds | None = None
 
@@ -349,7 +349,7 @@ class LiveTask:
         return min(60.0, (self.start_after(wall_ms) - wall_ms) / 1000)
 
 
-def needs_of(spec: TaskSpec, entry: Batch) -> Needs:
+def needs_of(spec: TaskSpec, roots: dict[str, str], origin: str) -> Needs:
     """What a node must have to run the task."""
     secrets = secrets_in(spec.source) | secrets_in(spec.sink) | secrets_in(spec.transform)
     return Needs(
@@ -362,8 +362,8 @@ def needs_of(spec: TaskSpec, entry: Batch) -> Needs:
             ]
         ),
         secrets=frozenset(secrets),
-        roots=entry.roots,
-        origin=entry.origin,
+        roots=roots,
+        origin=origin,
         placement=spec.placement,
     )
 

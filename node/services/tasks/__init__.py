@@ -7,6 +7,7 @@ group_commit.py  stores single submits that arrive together as one batch
 home_region.py   chooses the region of a new task
 roots.py         finds the folders that a task uses
 plan.py          says what a submit would do
+trial.py         has a worker read the first records of a task
 submit.py        creates tasks on a replica
 control.py       changes them there
 cursors.py       checks a cursor that a user sets

@@ -7,7 +7,7 @@ from node.config.setting import Setting
 from node.problems import Refused, problem
 from node.schema import Retry
 from node.service import Host, Metric, Service
-from node.services.tasks import bulk_routes, histories, routes
+from node.services.tasks import bulk_routes, histories, routes, trial
 from node.services.tasks.dead_letters import LetterWrites
 from node.services.tasks.failures import FailureReport
 from node.services.tasks.metrics import metrics_of
@@ -23,19 +23,27 @@ REFUSE = Setting(
 
 
 class Tasks(Service):
-    routes = (*routes.ROUTES, *bulk_routes.ROUTES, *histories.ROUTES)
+    routes = (*routes.ROUTES, *bulk_routes.ROUTES, *histories.ROUTES, *trial.ROUTES)
     settings = (RETRY, REFUSE)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         self._router = TaskRouter(host)
         history = histories.Histories(host, self._router)
-        self.parts = (self._router, history, SubmitPlans(host, self._router), FailureReport(self._router))
+        trials = trial.Trials(host, self._router)
+        self.parts = (
+            self._router,
+            history,
+            trials,
+            SubmitPlans(host, self._router),
+            FailureReport(self._router),
+        )
         self.calls = {
             **self._router.operations(),
             **history.operations,
             **LetterWrites(host).operations,
             "create": self._create,
+            "try": trials.run,
         }
         self.checks = (self._check_open,)
         host.settings.listen(RETRY.key, self._apply_retry)
