@@ -313,6 +313,16 @@ class Metrics(Protocol):
     def count(self, name: str, amount: int = 1) -> None: ...
 
 
+class RaiseAlert(Protocol):
+    """Tells the operators of something, while the run goes on. The alert is resolved an hour after the last call."""
+
+    async def __call__(self, text: str, *, critical: bool = False) -> None: ...
+
+
+async def _no_alert(text: str, *, critical: bool = False) -> None:
+    """Only a node has receivers."""
+
+
 class Budget(Protocol):
     """The rate limit of this shard. A collector with `budgeted = True` awaits it before each request."""
 
@@ -479,6 +489,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     locks: Locks | None = None
     settings: Settings | None = None
     resources: Resources | None = None
+    alert: RaiseAlert = _no_alert
     cache: Cache = NO_CACHE
     programs: Mapping[str, Program] = {}
     known: Mapping[str, Sequence[str]] = {}

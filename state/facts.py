@@ -93,11 +93,11 @@ class Outcomes(Fact, frozen=True, array_like=True):
 class Wish(Fact, frozen=True, array_like=True):
     """What a user asked of some tasks.
 
-    kind: pause resume cancel priority limits retry-policy replace delete undelete run retry letters.
+    kind: pause resume cancel priority limits retry-policy replace delete undelete run retry letters normal unusual.
     indices: the tasks, by index in the batch.
     arguments: as `control` in `node.services.tasks.router` takes them.
     run: the run that a `run`, `retry` or `letters` wish starts. It is named after the request's key, so a
-        repeated request starts no second run.
+        repeated request starts no second run. For `normal` and `unusual`, the run that is meant.
     """
 
     revision: Number

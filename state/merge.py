@@ -57,6 +57,8 @@ class Desired(msgspec.Struct, frozen=True, kw_only=True):
     cursor: Any = None
     cursor_revision: int = 0
     """When the user set `cursor`. The cursors and notes of runs from before that revision no longer count."""
+    normal: frozenset[str] = frozenset()
+    """The runs of which the user said that they were normal."""
 
     def cancelled(self, request: Request) -> bool:
         return request.revision <= self.cancelled_at
@@ -140,6 +142,9 @@ def _apply_wish(state: dict[str, Any], requests: dict[str, Request], wish: Wish)
             if arguments.get("rescheduled"):
                 state["rescheduled_ms"] = wish.at_ms
             state.update(priority=None, limits=None, retry=None)
+        case "normal" | "unusual":
+            change = frozenset.union if wish.kind == "normal" else frozenset.difference
+            state["normal"] = change(state.get("normal", frozenset()), [wish.run])
         case "run" | "retry" | "letters":
             _request(requests, wish)
         case _:

@@ -106,6 +106,32 @@ def resolve(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFA
     return OK
 
 
+def normal(
+    task: str,
+    /,
+    *,
+    run: str | None = None,
+    undo: Flag = False,
+    tenant: str | None = None,
+    endpoint: Endpoint = DEFAULT,
+) -> int:
+    """Say that an unusual run was normal. Its alert ends, and runs like it raise none.
+
+    For example:
+
+        collect alert normal orders
+
+    Args:
+        task: Its name or id.
+        run: The id of the run. By default the last unusual run.
+        undo: Take that back.
+        tenant: The tenant of the task.
+    """
+    call(endpoint, lambda client: client.control(task, "normal", {"run": run, "undo": undo}, tenant=tenant))
+    print(clean(f"the run of {task} counts as {'unusual again' if undo else 'normal'}"))
+    return OK
+
+
 def silence(
     alert: Id | None = None,
     /,
@@ -126,7 +152,7 @@ def silence(
         collect alert silence --tasks 'shop-*' --for 2h --reason "the shop is moving"
 
     Args:
-        rule: Only this rule: failed, late, anomaly, health, manual, or a rule of your own.
+        rule: Only this rule: failed, late, anomaly, health, plugin, manual, or a rule of your own.
         tasks: Only tasks with this name; * stands for any text.
         tenant: Only this tenant.
         everything: All alerts.

@@ -85,6 +85,7 @@ GROUPS = {
             "silence": "alert:silence",
             "silences": "alert:silences",
             "unsilence": "alert:unsilence",
+            "normal": "alert:normal",
             "send": "alert:send",
             "resolve": "alert:resolve",
             "test": "alert:try_receiver",

@@ -24,7 +24,7 @@ class AlertExample(msgspec.Struct, frozen=True):
 class AlertGroup(msgspec.Struct, frozen=True, kw_only=True):
     """All that is wrong for one cause.
 
-    `rule`: failed, late, anomaly, health, manual, or the name of your rule. `tenant`: null if it is about the mesh.
+    `rule`: failed, late, anomaly, health, plugin, manual, or your own rule. `tenant`: null if it is about the mesh.
     `count`: of tasks or nodes. `muted`: how many of them are silenced by name. `examples`: at most ten.
     """
 

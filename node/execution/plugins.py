@@ -15,7 +15,7 @@ from node.execution.loop import Turn
 from node.execution.plugin_context import Ask, AskLock, Gcra, TaskLocks, Unlimited
 from node.execution.plugin_settings import PluginSettings
 from node.execution.roots import FolderRoots
-from node.execution.secrets import Secrets, scrub_record
+from node.execution.secrets import Secrets, clean, scrub, scrub_record
 from node.execution.shared_rate import SharedRate, TenantResources, rate_name
 from node.problems import Refused
 from node.schema import TaskSpec
@@ -312,6 +312,7 @@ class JobPlugins:
             metrics=host.metrics(plugin),
             clock=host.clock,
             log=functools.partial(self._log, plugin),
+            alert=self._alert,
             http=host.http,
             network=host.network,
             locks=None if host.locks is None else TaskLocks(host.locks, self.job.tenant, self._holder),
@@ -321,6 +322,12 @@ class JobPlugins:
             cache=NO_CACHE if host.ask is None else TenantCache(host.ask, self.job.tenant),
             programs=host.programs,
         )
+
+    async def _alert(self, text: str, *, critical: bool = False) -> None:
+        if self._host.ask is not None:
+            task = {"tenant": self.job.tenant, "task": self.key.task, "name": self.spec.name}
+            masked = clean(scrub(text, self.secret_values))
+            await self._host.ask("alert-raise", {**task, "text": masked, "critical": critical})
 
     def _holder(self) -> str:
         key = self.key

@@ -80,6 +80,9 @@ class Baseline:
             self.remember(season, value)
         return unscaled(expected) if unusual else None
 
+    def near(self, value: float, expected: float) -> bool:
+        return abs(value - expected) <= max(self._least, self._share * expected)
+
     def _strike(self, season: Season, value: float, error: float) -> None:
         self._streak.append(error)
         self._strikes[season] = self._strikes.get(season, 0) + 1
@@ -92,7 +95,7 @@ class Baseline:
             del self._strikes[season]
 
     def _unusual(self, value: float, expected: float, error: float) -> bool:
-        if self.learning or abs(value - expected) <= max(self._least, self._share * expected):
+        if self.learning or self.near(value, expected):
             return False
         sizes = sorted(map(abs, self._errors))
         deviation = 1.4826 * median(sizes)  # as the standard deviation of a normal distribution

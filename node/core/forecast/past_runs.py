@@ -56,8 +56,11 @@ def figures_of(run: RunFacts, fact: RunFact) -> dict[str, float]:
 
 
 class PastRun(NamedTuple):
+    """`normal`: (figure, stream) -> value, if the user said that the run was normal."""
+
     fact: RunFact
     anomalies: list[Anomaly]
+    normal: dict[tuple[str, str], float]
 
 
 class PastRuns:
@@ -88,7 +91,9 @@ class PastRuns:
                 continue
             self._seen.add(name)
             found = self._learn(facts.runs[name], fact, kinds.get(name), judge=age < RECENT)
-            self.recent[name] = PastRun(fact, found)
+            accepted = self._measured(fact) if found and name in desired.normal else ()
+            normal = {(figure, stream): value for figure, stream, _, value in accepted}
+            self.recent[name] = PastRun(fact, [] if normal else found, normal)
             if len(self.recent) > RECENT:
                 del self.recent[next(iter(self.recent))]
 
@@ -112,6 +117,9 @@ class PastRuns:
             if not judge:
                 baseline.remember(season, value)
             elif (usual := baseline.add(season, value)) is not None and (value > usual or figure.falls):
+                normal = (run.normal.get((name, stream)) for run in self.recent.values())
+                if any(known is not None and baseline.near(value, known) for known in normal):
+                    continue
                 cause = f"{name.replace('_', ' ')} {'above' if value > usual else 'below'} normal"
                 text = f"{figure.text(value)} instead of about {figure.text(usual)}"
                 found.setdefault(name, []).append(Anomaly(cause, f"{stream}: {text}" if stream else text))

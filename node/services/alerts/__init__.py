@@ -3,6 +3,7 @@
     settings   receivers, rules and waiting times
     symptoms   what is wrong with one task; groups of symptoms with one cause
     scan       looks at the tasks that this node stewards
+    raised     the alerts of plugins
     lifecycle  when an alert fires and resolves, and when a message is due
     steward    gathers the groups of all nodes, and sends the messages
     store      alerts, deliveries and silences in the commons
@@ -11,7 +12,8 @@
     delivery   webhook, Alertmanager, e-mail and Apprise
     routes     /v1/alerts and /v1/silences
 
-Symptoms are read from the ledgers again and again, and are not events. So a node that dies loses none.
+Symptoms are read from the ledgers again and again, and are not events. So a node that dies loses none. Only the
+alerts of plugins are kept in memory.
 
 The steward tells all members "sending" before a message and "sent" after it. A successor that finds only "sending"
 sends the message again, marked as a possible repeat. In a cut, each side has a steward, and both may send.

@@ -20,7 +20,11 @@ def summary(alert: AlertGroup) -> str:
         return first.text.partition("; ")[0]
     who = first.name if count == 1 else f"{count:,} {'tasks' if first.task else 'nodes'}"
     alike = alert.cause != OTHERS and len({example.text for example in alert.examples}) == 1
-    what = first.text.partition("; ")[0] if alike and alert.rule in ("failed", "health") else alert.cause
+    what = (
+        first.text.partition("; ")[0]
+        if alike and alert.rule in ("failed", "health", "plugin")
+        else alert.cause
+    )
     return f"{who}{' failed' if alert.rule == 'failed' else ''}: {what}"
 
 

@@ -15,6 +15,7 @@ from node.core.task_view import TaskReader
 from node.problems import Refused
 from node.schema import MOST_BEHIND, TaskLag
 from node.service import Host
+from node.services.alerts.raised import RaisedAlerts
 from node.services.alerts.settings import RULES, WAIT
 from node.services.alerts.symptoms import LONGEST, Symptom, grouped, symptoms_of
 from sharding.ids import TaskId
@@ -33,6 +34,7 @@ class Scan:
 
     def __init__(self, host: Host) -> None:
         self._host, self._core = host, host.core
+        self.raised = RaisedAlerts(host)
         self.groups: list[AlertGroup] | None = None
         self._behind: dict[str, list[TaskLag]] = {}
         self._ended: dict[int, tuple[object, list[Symptom]]] = {}
@@ -40,7 +42,7 @@ class Scan:
 
     async def run(self, silences: Sequence[Silence]) -> float:
         """Scan once. Returns the seconds that should pass before the next scan."""
-        found, spent, began = list(self._of_node()), 0.0, time.thread_time()
+        found, spent, began = [*self._of_node(), *self.raised.symptoms()], 0.0, time.thread_time()
         for symptoms in self._of_tasks():
             found += symptoms
             if (took := time.thread_time() - began) > TURN:

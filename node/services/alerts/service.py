@@ -35,6 +35,8 @@ class Alerts(Service):
         self.parts = (self._store, self._steward)
         self.calls = {
             "alert-findings": self._findings,
+            "alert-raise": self._scan.raised.raise_alert,
+            "alert-keep": self._scan.raised.keep,
             "alert-test": self._steward.tested,
             "behind": self._behind,
         }

@@ -78,7 +78,7 @@ class AlertStore:
         self.silences = Table(host, "silence", Silence, days=0)
 
     def rules(self) -> list[str]:
-        return ["failed", "late", "anomaly", "health", "manual", *self._settings.all(RULES)]
+        return ["failed", "late", "anomaly", "health", "plugin", "manual", *self._settings.all(RULES)]
 
     def open_ids(self) -> set[str]:
         return {name for name, alert in self.alerts.all().items() if alert.state != "resolved"}

@@ -94,7 +94,7 @@ def grouped(symptoms: Iterable[Symptom], silences: Sequence[Silence]) -> list[Al
 
 
 def _group(name: str, members: list[Symptom], silences: Sequence[Silence]) -> AlertGroup:
-    one = members[0]
+    one = min(members, key=lambda each: each.severity != "critical")
     group = AlertGroup(id=name, tenant=one.tenant, rule=one.rule, cause=one.cause, severity=one.severity)
     patterns = [each.tasks for each in silences if each.tasks and one.example.task and covers(each, group)]
     loud = [each for each in members if not any(fnmatchcase(each.example.name, p) for p in patterns)]
@@ -115,4 +115,9 @@ def _sum(parts: list[AlertGroup]) -> AlertGroup:
     loud = [part for part in parts if part.muted < part.count] or parts
     examples = [example for at in range(EXAMPLES) for part in loud for example in part.examples[at : at + 1]]
     count, muted = sum(part.count for part in parts), sum(part.muted for part in parts)
-    return replace(parts[0], count=count, muted=muted, examples=examples[:EXAMPLES])
+    return replace(
+        min(parts, key=lambda part: part.severity != "critical"),
+        count=count,
+        muted=muted,
+        examples=examples[:EXAMPLES],
+    )

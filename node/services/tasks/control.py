@@ -110,6 +110,8 @@ class Controls:
             fresh = int(identity(spec, self.registry) != identity(before, self.registry))
             timed = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
             return [wish("replace", {"spec": details["spec"], "generation": fresh, "rescheduled": timed})]
+        if action in ("normal", "unusual"):
+            return [wish(action, {}, _judged(reader, action, details["run"]))]
         if action == "state":
             return [wish("replace", state_change(reader, details, self.registry))]
         if action == "retry":
@@ -148,6 +150,17 @@ class Controls:
         elif not policy:
             raise refuse(409, "not-failed", f"the task is {state}; only failed or cancelled runs are retried")
         return facts
+
+
+def _judged(reader: TaskReader, verdict: str, run: str | None) -> str:
+    """The run that is to be marked as normal, or as unusual again. By default the last run that can be."""
+    unusual = [name for name, past in reader.work.past.recent.items() if past.anomalies]
+    runs = unusual if verdict == "normal" else sorted(reader.desired.normal)
+    if runs and run in (None, *runs):
+        return run or runs[-1]
+    which = f"run {run[:64]!r} is not" if run else "no recent run is"
+    state = "unusual" if verdict == "normal" else "marked as normal"
+    raise refuse(409, "no-such-run", f"{which} {state}; `collect show TASK --runs` lists the runs")
 
 
 def identity(spec: TaskSpec, registry: Registry) -> Any:

@@ -316,6 +316,19 @@ async def reset_state(request: web.Request) -> web.Response:
     return await _control(request, "state", {})
 
 
+class NormalBody(Section):
+    """`run`: its id; by default the last unusual run. `undo`: take the mark back."""
+
+    run: str | None = None
+    undo: bool = False
+
+
+async def mark_normal(request: web.Request) -> web.Response:
+    check_parameters(request, "tenant")
+    body, _ = await read_table(request, NormalBody)
+    return await _control(request, "unusual" if body.undo else "normal", {"run": body.run})
+
+
 async def _control(request: web.Request, action: str, arguments: dict[str, Any]) -> web.Response:
     check_parameters(request, "tenant")
     key = idempotency_key(request)
@@ -417,6 +430,18 @@ def _state_route(method: str, handler: Any, about: str, body: Any) -> Route:
 
 
 CONTROL_ROUTES = (
+    dataclasses.replace(
+        _change_route(
+            "PATCH",
+            mark_normal,
+            "Say that an unusual run was normal. Runs like it raise no alert.",
+            NormalBody,
+        ),
+        method="POST",
+        path="/v1/tasks/{id}/normal",
+        name="mark_normal",
+        body_required=False,
+    ),
     _state_route("PUT", set_state, "Move the cursor. The next run goes on from there.", StateBody),
     _state_route(
         "DELETE", reset_state, "Forget cursor and coverage. The next run replaces the result.", None

@@ -24,6 +24,8 @@ WISHES = {
     "run": "a run was requested",
     "retry": "a retry was requested",
     "letters": "dead letters were sent again",
+    "normal": "a run was marked as normal",
+    "unusual": "a run was marked as unusual again",
 }
 
 

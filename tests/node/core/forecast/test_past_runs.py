@@ -55,6 +55,17 @@ def test_a_run_is_compared_with_those_before(counts: Counts, seconds: float, fou
     assert Feed().run(counts, seconds) == found
 
 
+def test_runs_like_a_normal_run_are_normal_until_that_is_undone() -> None:
+    feed = Feed()
+    assert feed.run(Counts(400, 400))
+    run = feed.reader().runs()[-1].id
+    feed.desk.wish(feed.id, "normal", run=run)
+    assert feed.reader().work.past.recent[run].anomalies == []
+    assert [bool(feed.run(Counts(n, n))) for n in (420, 1000, 100)] == [False, False, True]
+    feed.desk.wish(feed.id, "unusual", run=run)
+    assert feed.run(Counts(420, 420))
+
+
 def test_a_small_stream_that_dries_up_is_found() -> None:
     (found,) = Feed().run(Counts(950, 950), orders=950)
     assert found == "records below normal: refunds: 0 records instead of about 50 records"

@@ -7,15 +7,24 @@ import re
 import shlex
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import closing
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 
 from node.cli.app import run
-from node.client.alerts import AlertSetup, Silence
+from node.client.alerts import Alert, AlertSetup, Silence
 from node.client.client import Client, ProblemError, encode
+from node.execution.secrets import Secrets
 from node.service import Service
 from node.services import SERVICES
+from node.services.alerts.delivery import Courier, Undelivered
+from node.services.alerts.messages import Message
+from node.services.alerts.settings import Receiver
+from plugins.api import PluginContext
+from plugins.bench import BenchCollector
+from plugins.net import NetworkRules
+from plugins.registry import Registry
 from tests.node.running import RunningNode, over, ready
 from tests.node.services.alerts.inbox import Inbox, configure, firing, listening
 from tests.reference import ROOT
@@ -28,9 +37,20 @@ class Worried(Service):
         return list(WARNINGS)
 
 
+class Grumbler(BenchCollector):
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        await context.alert(f"the key expires in {context.options.records} days", critical=True)
+
+
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
-    with closing(RunningNode(tmp_path_factory.mktemp("alerts"), services=(*SERVICES, Worried))) as made:
+    registry = Registry.installed()
+    registry.add("collector", "grumbler", Grumbler)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Registry, "installed", lambda: registry)
+        made = RunningNode(tmp_path_factory.mktemp("alerts"), services=(*SERVICES, Worried))
+    with closing(made):
         made.run(ready(made.app))
         yield made
 
@@ -111,12 +131,17 @@ async def test_the_warning_of_a_service_is_repeated_until_it_is_acknowledged(
     assert (await inbox.gets("the tape", count=told + 1))["status"] == "resolved"
 
 
-async def test_a_rule_and_a_fixed_bound(client: Client, inbox: Inbox) -> None:
+async def test_a_rule_a_fixed_bound_and_a_run_that_was_normal(client: Client, inbox: Inbox) -> None:
     await configure(client, {"rules.few": {"metric": "records", "below": 10, "tasks": "feed"}})
     await client.submit(task("feed", 7, schedule="0 0 1 1 *", expect={"max_records": 5}))
     await client.control("feed", "run")
     await inbox.gets("feed: records is below 10")
     await inbox.gets("7 records, but expect.max_records is 5")
+    assert await collect("alert normal feed") == 0
+    assert (await inbox.gets("too many records", count=2))["status"] == "resolved"
+    assert await collect("alert normal feed") != 0
+    assert await collect("alert normal feed --undo") == 0
+    assert (await inbox.gets("too many records", count=3))["status"] == "firing"
 
 
 async def test_a_broken_receiver_has_a_fallback_and_is_an_alert(
@@ -230,3 +255,27 @@ async def test_the_settings_of_the_guide_are_accepted() -> None:
 async def test_a_wrong_setting_is_refused(client: Client, key: str, value: Any, error: str) -> None:
     with pytest.raises(ProblemError, match=error):
         await configure(client, {key: value})
+
+
+async def test_the_alerts_of_a_plugin_are_grouped(client: Client, inbox: Inbox) -> None:
+    for days in (3, 4):
+        made = await client.submit(task(f"key-{days}", 0, source={"plugin": "grumbler", "records": days}))
+        assert (await over(client, made.id)).state == "succeeded"
+    alert = await firing(client, "2 tasks: the key expires")
+    assert (alert.rule, alert.severity, alert.examples[0].name) == ("plugin", "critical", "key-3")
+    await inbox.gets("the key expires")
+
+
+async def test_apprise_delivers_or_says_that_it_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.services.alerts.delivery.TIMEOUT", 120)
+    now, courier = datetime.now(UTC), Courier(Secrets(None), NetworkRules())
+    alert = Alert(
+        id="a", tenant=None, rule="manual", cause="Größe", state="firing", since=now, updated_at=now
+    )
+    message = Message(alert, "phone", "mesh", "http://page")
+    async with listening() as inbox:
+        url = inbox.url.replace("http", "json")
+        await courier.deliver(Receiver(kind="apprise", url=url), message)
+        with pytest.raises(Undelivered, match="could not send"):
+            await courier.deliver(Receiver(kind="apprise", url=f"{url}/broken"), message)
+    assert [(body["title"], body["type"]) for body in inbox.bodies()] == [("[firing] Größe", "failure")]
