@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import median
 
 from node.client.client import encode
-from tests.page.browser import browser
+from tests.page.browser import chromium, new_tab
 from tests.scenarios.mesh import Mesh, until
 from tests.scenarios.test_alerts import PATIENT
 
@@ -25,18 +25,15 @@ async def main(folder: Path) -> None:
         for _ in range(TASKS // BATCH):
             await client.submit_batch(LINE * BATCH)
         await until(done, "all tasks have ended", 600, 1)
-        async with browser(folder / "browser") as tab:
-            await tab.do(
-                "Page.navigate", url=f"{mesh.nodes[0].url}/#code={(await client.session_code()).code}"
-            )
-            await tab.sees("Sign out")
+        async with chromium() as browser, new_tab(browser) as tab:
+            await tab.sign_in(mesh.nodes[0].url, client)
             for view, text in VIEWS.items():
                 seconds = []
                 for _ in range(5):
-                    await tab.do("Page.navigate", url="about:blank")
+                    await tab.page.goto("about:blank")
                     began = time.monotonic()
-                    await tab.do("Page.navigate", url=f"{mesh.nodes[0].url}/#/{view}")
-                    await tab.sees(text)
+                    await tab.page.goto(f"{mesh.nodes[0].url}/#/{view}")
+                    await tab.page.get_by_text(text).first.wait_for()
                     seconds.append(time.monotonic() - began)
                 print(f"#/{view:8} median {median(seconds):.2f} s, best {min(seconds):.2f} s")
 

@@ -3,18 +3,19 @@
 With PICTURES=FOLDER it saves the pictures of the documentation there.
 """
 
-import base64
 import gzip
 import os
 from pathlib import Path
+from typing import Literal
 
 import pytest
 
 from node.client.client import Client
 from node.services.page.routes import FILES
 from tests.node.services.alerts.inbox import configure, listening
-from tests.page.browser import Tab, browser
-from tests.page.test_page import BROWSER, spec
+from tests.node.services.tenants.conftest import create
+from tests.page.browser import BROWSER, Tab, chromium, new_tab
+from tests.page.test_page import spec
 from tests.scenarios.mesh import Mesh, until
 from tests.scenarios.test_alerts import PATIENT
 
@@ -23,6 +24,10 @@ SELDOM = {"schedule": "0 6 29 2 *", "limits": {"shards": 1}}
 SHOPS = ("shop-north", "shop-south")
 VIEWS = {
     "settings": ("settings", "Change a setting"),
+    "tenants": ("settings/tenants", "0 of 50"),
+    "tokens": ("settings/tokens", "sales-admin"),
+    "audit": ("settings/audit", "create_tenant"),
+    "backup": ("settings/backup", "No node makes a backup"),
     "alerts": ("alerts", "orders: records below normal"),
     "overview": ("", "Retry all 2"),
     "tasks": ("tasks?sort=name", "unusual"),
@@ -45,14 +50,14 @@ async def test_an_operators_day(tmp_path: Path) -> None:
         Mesh(tmp_path, ("berlin", "lisbon", "oslo"), place=lambda _: PATIENT) as mesh,
         mesh.nodes[0].client() as client,
         listening() as inbox,
-        browser(tmp_path / "browser") as tab,
+        chromium() as browser,
+        new_tab(browser) as tab,
     ):
         stale = {"metric": "lag", "above": "2h"}
         await configure(client, {"wait": 2, "receivers.ops": {"url": inbox.url}, "rules.stale": stale})
         await fill(client, mesh.root)
         await inbox.gets("records below normal")
-        await tab.do("Page.navigate", url=f"{mesh.nodes[0].url}/#code={(await client.session_code()).code}")
-        await tab.sees("Sign out")
+        await tab.sign_in(mesh.nodes[0].url, client)
         for name in VIEWS:
             await visit(tab, name)
             assert await background(tab, name, "light") != await background(tab, name, "dark")
@@ -85,6 +90,7 @@ async def run(client: Client, name: str) -> None:
 
 async def fill(client: Client, root: Path) -> None:
     """Two tasks fail for one cause, one has a gap, and the last run of another is too small."""
+    await create(client, "sales", tasks=50)
     for name in (*SHOPS, "orders", "invoices"):
         write(root / f"{name}.csv", 1000)
     for name in SHOPS:
@@ -103,26 +109,15 @@ async def fill(client: Client, root: Path) -> None:
 
 async def visit(tab: Tab, view: str) -> None:
     address, text = VIEWS[view]
-    await tab.evaluate(
-        f"new Promise((done) => {{ onhashchange = () => done(); location.hash = '#/{address}'; }})"
-    )
-    await until(lambda: tab.evaluate("!document.querySelector('[aria-busy]')"), f"the view {view}")
+    await tab.visit(f"#/{address}")
     await tab.sees(text)
 
 
-async def background(tab: Tab, view: str, scheme: str) -> str:
-    await tab.do("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
+async def background(tab: Tab, view: str, scheme: Literal["light", "dark"]) -> str:
+    await tab.page.emulate_media(color_scheme=scheme)
     if (folder := os.environ.get("PICTURES")) and f"{view}-{scheme}" in PICTURED:
-        screen = {"width": 1200, "deviceScaleFactor": 1, "mobile": False}
-        await tab.do("Emulation.setDeviceMetricsOverride", height=300, **screen)
-        await tab.do(
-            "Emulation.setDeviceMetricsOverride",
-            height=await tab.evaluate("document.body.scrollHeight + 1"),
-            **screen,
-        )
-        picture = await tab.do("Page.captureScreenshot")
-        (Path(folder) / f"{view}-{scheme}.png").write_bytes(base64.b64decode(picture["data"]))
-    return str(await tab.evaluate("getComputedStyle(document.body).backgroundColor"))
+        await tab.page.locator("body").screenshot(path=Path(folder, f"{view}-{scheme}.png"), caret="initial")
+    return str(await tab.page.evaluate("getComputedStyle(document.body).backgroundColor"))
 
 
 async def press(tab: Tab, *steps: tuple[str, str]) -> None:
@@ -136,6 +131,9 @@ async def answer_alerts(tab: Tab) -> None:
     await visit(tab, "alerts")
     await press(tab, ("Test", "ops took the test message"), ("Acknowledge", "Acknowledged by"))
     await press(tab, ("Silence", "For how long"), ("Silence it", "End now"))
+    await press(tab, ("That was normal", "Runs like this one"))
+    await tab.visit("#/tasks/orders/log")
+    await tab.sees("a run was marked as normal")
 
 
 async def repair(tab: Tab, root: Path) -> None:
@@ -153,7 +151,7 @@ async def hold(tab: Tab, client: Client) -> None:
 
     await visit(tab, "tasks")
     for key in "jjkx":
-        await tab.do("Input.dispatchKeyEvent", type="keyDown", key=key)
+        await tab.page.keyboard.press(key)
     await tab.sees("1 marked")
     await press(tab, ("Slow down", "Limit 1 task"), ("Set the rate", "1 task set to 100/s"))
     assert not await unlimited()

@@ -4,10 +4,10 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
+import pytest_asyncio
 from aiohttp import ClientSession
 
 from node.cli.app import run
@@ -15,11 +15,15 @@ from node.client.client import Client
 from node.services.page.routes import FILES, POLICY
 from tests.node.running import RunningNode, over, ready
 from tests.node.services.tenants.conftest import YEARLY, create
-from tests.page.browser import COMMAND, Tab, browser
+from tests.page.browser import BROWSER, Tab, chromium, new_tab
+
+if TYPE_CHECKING:
+    from playwright.async_api import Browser
 
 CODE = "<img src=x onerror=document.title='hacked'>"
 MISSING = f"{CODE}.csv"
-BROWSER = pytest.mark.skipif(COMMAND is None, reason="needs Chromium")
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 def spec(name: str, path: str, **more: Any) -> dict[str, Any]:
@@ -53,14 +57,19 @@ async def fill(node: RunningNode) -> None:
                 await asyncio.sleep(0.05)
 
 
-@pytest.fixture
-async def tab(node: RunningNode, tmp_path: Path) -> AsyncIterator[Tab]:
-    """A browser that came in with the link of `collect open`. It must have nothing to complain about."""
-    async with Client([node.url]) as client, browser(tmp_path) as made:
-        await made.do("Page.navigate", url=f"{node.url}/#code={(await client.session_code()).code}")
-        await made.sees("Sign out")
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def browser() -> AsyncIterator["Browser"]:
+    async with chromium() as made:
         yield made
-        assert await made.evaluate("document.title") != "hacked"
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def tab(node: RunningNode, browser: "Browser") -> AsyncIterator[Tab]:
+    """A browser that came in with the link of `collect open`. It must have nothing to complain about."""
+    async with Client([node.url]) as client, new_tab(browser) as made:
+        await made.sign_in(node.url, client)
+        yield made
+        assert await made.page.title() != "hacked"
         assert made.complaints == []
 
 
@@ -82,6 +91,13 @@ async def test_the_page_runs_no_code_but_its_own(node: RunningNode) -> None:
 @BROWSER
 async def test_what_is_broken_and_why_and_run_again(node: RunningNode, tab: Tab) -> None:
     await tab.sees("All nodes work")
+    await tab.visit("#/tasks?last_run=failed")
+    await tab.page.get_by_role("button", name="no such file").click()
+    await tab.page.get_by_role("button", name="no such file", pressed=True).wait_for()
+    await tab.click("last run failed")
+    await tab.page.get_by_role("button", name="last run failed", pressed=False).wait_for()
+    await tab.sees("All 2:")
+    await tab.visit("#/")
     await tab.sees("path …: no such file")
     for file in (MISSING, "planes-of-2013.csv"):
         (node.root / file).write_text("id,word\n1,a\n2,b\n")
@@ -92,12 +108,9 @@ async def test_what_is_broken_and_why_and_run_again(node: RunningNode, tab: Tab)
 
 @BROWSER
 async def test_tasks_are_found_marked_paused_and_resumed(node: RunningNode, tab: Tab) -> None:
-    await tab.evaluate("location.hash = '#/tasks?name=*o*&sort=name'")
-    async with asyncio.timeout(90):  # the overview names these tasks too
-        while not await tab.evaluate("!!document.querySelector('[aria-label=\"Mark hostile\"]')"):
-            await asyncio.sleep(0.1)
+    await tab.visit("#/tasks?name=*o*&sort=name")
     assert "aside" not in await tab.text()
-    await tab.evaluate("document.querySelector('[aria-label=\"Mark hostile\"]').click()")
+    await tab.page.get_by_label("Mark hostile").check()
     await tab.sees("1 marked")
     await tab.click("Pause")
     await tab.sees("1 task paused")
@@ -112,9 +125,9 @@ async def test_tasks_are_found_marked_paused_and_resumed(node: RunningNode, tab:
 async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(
     node: RunningNode, tab: Tab
 ) -> None:
-    await tab.evaluate("location.hash = '#/tasks/aside/errors'")
+    await tab.visit("#/tasks/aside/errors")
     await tab.sees("Records that were set aside")
-    await tab.evaluate("document.querySelector('summary').click()")
+    await tab.page.click("summary")
     await tab.sees("onerror=")
     for part, text in (
         ("", "Last run"),
@@ -123,13 +136,12 @@ async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(
         ("log", "ended: partial"),
         ("definition", "bad.jsonl"),
     ):
-        await tab.evaluate(f"location.hash = '#/tasks/aside/{part}'")
+        await tab.visit(f"#/tasks/aside/{part}")
         await tab.sees(text)
     await tab.click("Errors")
     await tab.sees("Records that were set aside")
-    await tab.evaluate(
-        "document.querySelector('summary').click(); document.querySelector('textarea').value = '{\"n\": 2}'"
-    )
+    await tab.page.click("summary")
+    await tab.page.fill("textarea", '{"n": 2}')
     await tab.click("Deliver the corrected record")
     await tab.sees("succeeded")
 
@@ -137,25 +149,27 @@ async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(
 @BROWSER
 async def test_a_new_task(node: RunningNode, tab: Tab) -> None:
     """By the form, where a refusal leads to the field; then as text."""
-    await tab.evaluate("location.hash = '#/new'")
+    await tab.visit("#/new")
     await tab.sees("Write it as text instead")
     await tab.fill("/source/path", "good.csv")
     await tab.fill("/name", "by-form")
     await tab.click("Submit")
     await tab.sees("sink.path: is missing")
-    assert await tab.evaluate("document.querySelector('[aria-invalid]').dataset.pointer") == "/sink/path"
+    assert await tab.page.get_attribute("[aria-invalid]", "data-pointer") == "/sink/path"
     tab.complaints.clear()  # the browser notes the refusal
     await tab.fill("/sink/path", "out/by-form")
+    await tab.click("Try")
+    await tab.sees("1\ta\n2\tb")
     await tab.click("Check")
     await tab.sees("A submit creates it")
     await tab.sees(f"It writes to csv {node.root}/out/by-form")
     await tab.click("Submit")
     await tab.sees("Last run")
-    await tab.evaluate("location.hash = '#/new'")
+    await tab.visit("#/new")
     await tab.sees("Write it as text instead")
     await tab.click("Write it as text instead")
     text = 'name = "by-text"\nsource = {plugin = "csv", path = "good.csv"}\nsink = {plugin = "csv", path = "out/t"}'
-    await tab.evaluate(f"document.querySelector('textarea').value = {text!r}")
+    await tab.page.fill("textarea", text)
     await tab.click("Submit")
     await tab.sees("Last run")
     async with Client([node.url]) as client:
@@ -170,8 +184,8 @@ async def test_a_tenant_gets_no_refusal(node: RunningNode, tab: Tab) -> None:
         token = await client.create_access_token("north", role="viewer", tenant="north")
     async with Client([node.url], token.token) as north:
         code = (await north.session_code()).code
-    await tab.do("Page.navigate", url="about:blank")
-    await tab.do("Page.navigate", url=f"{node.url}/#code={code}")
+    await tab.page.goto("about:blank")
+    await tab.page.goto(f"{node.url}/#code={code}")
     await tab.sees("There are no tasks yet")
     await tab.click("Alerts")
     await tab.sees("No alert is open")
@@ -186,23 +200,20 @@ async def test_signing_out(tab: Tab) -> None:
 
 
 @BROWSER
-async def test_a_tenant_can_open_every_view_that_it_is_offered(node: RunningNode, tmp_path: Path) -> None:
+async def test_a_tenant_can_open_every_view_that_it_is_offered(node: RunningNode, browser: "Browser") -> None:
     async with (
         Client([node.url]) as owner,
         Client([node.url], await create(owner, "sales")) as client,
-        browser(tmp_path) as tab,
+        new_tab(browser) as tab,
     ):
         task = await client.submit({**YEARLY, "name": "leads"})
-        await tab.do("Page.navigate", url=f"{node.url}/#code={(await client.session_code()).code}")
+        await tab.sign_in(node.url, client)
         await tab.sees("Nothing has failed")
-        views = await tab.evaluate("[...document.querySelectorAll('#top nav a')].map((link) => link.hash)")
+        views = await tab.page.evaluate(
+            "[...document.querySelectorAll('#top nav a')].map((link) => link.hash)"
+        )
         for view in (*views[1:], f"#/tasks/{task.id}"):
-            await tab.evaluate(
-                f"new Promise((done) => {{ onhashchange = () => done(); location.hash = {view!r}; }})"
-            )
-            async with asyncio.timeout(90):
-                while await tab.evaluate("document.getElementById('main').hasAttribute('aria-busy')"):
-                    await asyncio.sleep(0.05)
+            await tab.visit(view)
             assert not re.search("hostile|Drain|NaN|undefined", await tab.text()), view
         await tab.sees("leads")
         assert tab.complaints == []

@@ -1,35 +1,47 @@
-"""In a real browser: sign in at a provider, change a setting, and roll it back."""
+"""In a real browser: sign in at a provider, change a setting, roll it back, drill, and revoke the own token."""
 
 from contextlib import closing
 from pathlib import Path
 
-import pytest
+from pyrage import x25519
 
 from tests.node.provider import provider_of
 from tests.node.running import RunningNode, ready
 from tests.node.transport.kit import until
-from tests.page.browser import COMMAND, browser
+from tests.page.browser import BROWSER, chromium, new_tab
 
 
-@pytest.mark.skipif(COMMAND is None, reason="needs Chromium")
+@BROWSER
 async def test_an_admin_signs_in_and_changes_a_setting(tmp_path: Path) -> None:
+    key = str(x25519.Identity.generate().to_public())
+    (tmp_path / "node.toml").write_text(f'[backup]\nurl = "{tmp_path}/backup"\nrecipients = ["{key}"]\n')
     with closing(RunningNode(tmp_path)) as node:
         await ready(node.app)
-        async with provider_of(node) as provider, browser(tmp_path / "browser") as tab:
+        async with provider_of(node) as provider, chromium() as browser, new_tab(browser) as tab:
             provider.claims["email"] = "boss@example.com"
-            await tab.do("Page.navigate", url=f"{node.url}/#/settings")
-            await tab.sees("Sign in with your account", 60)
+            await tab.page.goto(f"{node.url}/#/settings")
+            await tab.sees("Sign in with your account")
             await tab.click("Sign in with your account")
             await until(lambda: bool(node.app.access.uses), "the browser is back")
             await tab.sees("Revision 1 is in use on 1 of 1 node")
-            for name, text in (("key", "limits.concurrency"), ("value", "3")):
-                await tab.evaluate(f"document.querySelector('#setting [name={name}]').value = {text!r}")
+            for name, text in (("key", "limits.concurrency"), ("value", "3"), ("expires", "1h")):
+                await tab.page.fill(f"#setting [name={name}]", text)
             await tab.click("Save")
             await tab.sees("oidc.boss@example.com")
             assert node.app.core.executor.concurrency == 3
+            await tab.visit("#/")
+            await tab.sees("has set limits.concurrency to 3. That ends in")
+            await tab.visit("#/settings")
             await tab.click("Roll back to this")
             await tab.sees("limits.concurrency: 3 → not set")
             await tab.click("Go back")
             await tab.sees("Revision 3 is in use")
             assert node.app.core.executor.concurrency == 64
+            await tab.visit("#/settings/backup")
+            await tab.click("Drill now")
+            await tab.page.locator("td time").wait_for()
+            await tab.visit("#/settings/tokens")
+            await tab.click("Revoke")
+            await tab.click("Revoke it")
+            await tab.sees("Sign in with your account")
             assert [each for each in tab.complaints if "status of 401" not in each] == []

@@ -102,3 +102,9 @@ export const control = async (action, ids, body = {}) => {
   if (done) say(`${count(done, 'task')} ${DONE[action]}.`, { undo });
   if (failures.length) say(`${count(failures.length, 'task')} could not be ${DONE[action]}: ${failures[0].message}`, { bad: true });
 };
+
+/** `run`: its id; without it, the last unusual run. */
+export const normalButton = (id, run) => button('That was normal', async () => {
+  await post(taskPath(id, 'normal'), { run });
+  say('Runs like this one raise no alert now.', { undo: { label: 'Undo: it was unusual', work: () => post(taskPath(id, 'normal'), { run, undo: true }) } });
+}, { kind: 'small' });

@@ -1,6 +1,6 @@
 // What is wrong, who was told, and what is silenced.
 
-import { asked, button, say } from './act.js';
+import { asked, button, normalButton, say } from './act.js';
 import { get, post, remove } from './api.js';
 import { h } from './dom.js';
 import { card, lasting, number, prose, state, table, when } from './show.js';
@@ -28,7 +28,7 @@ const group = (alert) => {
   return h('div.cause', { 'data-key': alert.id },
     h('div', null, headline(alert),
       alert.examples.length > 0 && h('ul', null, alert.examples.map(({ name, text, task }) =>
-        h('li', null, task ? h('a', { href: `#/tasks/${task}` }, name) : name, ' ', prose(text))), more > 0 && h('li', null, `and ${number(more)} more`)),
+        h('li', null, task ? h('a', { href: `#/tasks/${task}` }, name) : name, ' ', prose(text), alert.rule === 'anomaly' && normalButton(task))), more > 0 && h('li', null, `and ${number(more)} more`)),
       alert.acknowledged_by && h('p.quiet', null, `Acknowledged by ${alert.acknowledged_by}.`),
       Object.entries(alert.deliveries).map(([name, { outcome, at, error }]) => (error
         ? h('p.error', null, `Not delivered to ${name}: `, prose(error))

@@ -44,8 +44,10 @@ const refresh = async () => {
   const mine = ++turn, began = performance.now(), now = route();
   let content, signedIn = true;
   try {
-    const view = now.ref ? task : (PAGES.find(([name]) => name === now.page) ?? PAGES[0])[2];
+    const view = now.page === 'tasks' && now.ref ? task : (PAGES.find(([name]) => name === now.page) ?? PAGES[0])[2];
     mesh = await get('/v1/overview');
+    mesh.nodes.sort((one, other) => one.name.localeCompare(other.name, 'en', { numeric: true }));
+    mesh.tasks = Object.fromEntries(Object.entries(mesh.tasks).sort()); // so that no button moves under the pointer
     heard = Date.now();
     content = await view({ ...now, mesh, refresh });
   } catch (error) {
@@ -87,7 +89,8 @@ const signInForm = async () => {
   return [h('section.card.narrow', null, h('h1', null, 'Sign in'), await loginButton(),
     h('p', null, 'Run this on a computer from which you control the mesh. It opens this page for you:'),
     h('pre', null, 'collect open'),
-    h('form', { onsubmit: enter }, h('label', null, 'Or paste an access token, or what ', h('code', null, 'collect token api'), ' prints:',
+    h('form', { onsubmit: enter }, h('input', { hidden: true, autocomplete: 'username', value: 'collect' }),
+      h('label', null, 'Or paste an access token, or what ', h('code', null, 'collect token api'), ' prints:',
       h('input', { name: 'token', type: 'password', required: true, autocomplete: 'current-password' })),
     h('p.error', { id: 'sign-in-error', role: 'alert' }, signInError), h('button.primary', null, 'Sign in')))];
 };

@@ -2,7 +2,7 @@
 
 import { Problem, get, post, postText } from './api.js';
 import { h, patch } from './dom.js';
-import { card, prose, when } from './show.js';
+import { card, number, prose, table, when } from './show.js';
 
 const FIRST = 5; // options that are shown at once where none is required
 const TABLES = ['source', 'sink', 'transform'];
@@ -46,7 +46,7 @@ const write = (text) => {
 };
 
 const buttons = () => h('div.actions', null,
-  h('button', { name: 'check', value: 'check' }, 'Check'), h('button.primary', { name: 'submit' }, 'Submit'));
+  h('button', { name: 'check', value: 'check' }, 'Check'), h('button', { name: 'try' }, 'Try'), h('button.primary', { name: 'submit' }, 'Submit'));
 
 const choice = (name, kind) => {
   const plugins = known.plugins.filter((plugin) => plugin.kind === kind && !plugin.error);
@@ -83,8 +83,8 @@ const field = (name, shape, pointer, shapes, required) => {
   const parts = [shape, ...(shape.anyOf ?? [])];
   const inner = parts.find((part) => part.$ref);
   if (inner) {
-    const table = shapes[inner.$ref.split('/').pop()];
-    return h('details.table', null, h('summary', null, name), h('p.quiet', null, prose(table.description ?? '')), fields(table, pointer, shapes));
+    const part = shapes[inner.$ref.split('/').pop()];
+    return h('details.table', null, h('summary', null, name), h('p.quiet', null, prose(part.description ?? '')), fields(part, pointer, shapes));
   }
   const words = parts.flatMap((part) => part.enum ?? (part.type === 'boolean' ? [true, false] : []));
   const common = { 'data-pointer': pointer, 'aria-required': Boolean(required) && 'true' };
@@ -120,21 +120,23 @@ const collect = (node) => {
   for (const control of node.querySelectorAll('[data-pointer]')) {
     if (!control.value) continue;
     const path = control.dataset.pointer.split('/').slice(1), last = path.pop();
-    const table = path.reduce((inner, name) => (inner[name] ??= {}), task);
-    table[last] = valueOf(control);
+    const part = path.reduce((inner, name) => (inner[name] ??= {}), task);
+    part[last] = valueOf(control);
   }
   return task;
 };
 
 const send = async (event, read) => {
   event.preventDefault();
-  const check = event.submitter?.name === 'check';
+  const [path, show] = LOOKS[event.submitter?.name] ?? ['/v1/tasks'];
+  const pressable = event.target.querySelectorAll('.actions button');
+  for (const each of pressable) each.disabled = true;
+  patch(answer, [h('p.quiet', null, 'Waiting for the answer …')]);
   for (const control of event.target.querySelectorAll('[aria-invalid]')) control.removeAttribute('aria-invalid');
   try {
     const task = read();
-    const path = check ? '/v1/tasks/plan' : '/v1/tasks';
     const told = await (typeof task === 'string' ? postText(path, task) : post(path, task));
-    if (check) patch(answer, told.map(plan));
+    if (show) patch(answer, [show(told)]);
     else {
       location.hash = Array.isArray(told) ? '#/tasks?sort=-created' : `#/tasks/${told.id}`; // a list: one for each sink
       draw();
@@ -142,6 +144,8 @@ const send = async (event, read) => {
   } catch (error) {
     if (!(error instanceof Problem)) throw error;
     patch(answer, [refusal(error, event.target)]);
+  } finally {
+    for (const each of pressable) each.disabled = false;
   }
   answer.scrollIntoView({ block: 'nearest' });
 };
@@ -157,6 +161,15 @@ const plan = ({ does, sinks, runs_at: at, ranges, warnings }) =>
     sinks.map((sink) => h('li', null, 'It writes to ', h('code', null, sink))),
     ranges?.map(([from, to]) => h('li', null, `It collects ${from} – ${to}`)),
     warnings.map((warning) => h('li', null, prose(warning)))));
+
+const sample = ({ fields: kinds, records, left_out: left, note }) => card('The first records',
+  h('div.sample', null, table(Object.entries(kinds).map(([name, kind]) => [[h('strong', null, name), h('p', null, kind)]]),
+    records.map((record, key) => ({ key, cells: Object.keys(kinds).map((name) => record[name] ?? '–') })),
+    note || 'The source has no records for this task.')),
+  Object.entries(left).map(([reason, some]) => h('p.notice', null, `${number(some)} left out: ${reason}`)),
+  h('p.quiet', null, 'Nothing was written. ', records.length > 0 && note));
+
+const LOOKS = { check: ['/v1/tasks/plan', (plans) => plans.map(plan)], try: ['/v1/tasks/try', sample] };
 
 const mark = (control) => {
   control?.setAttribute('aria-invalid', 'true');

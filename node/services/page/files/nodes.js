@@ -3,10 +3,12 @@
 import { button, confirmed, say } from './act.js';
 import { post, remove } from './api.js';
 import { h } from './dom.js';
+import { health } from './overview.js';
 import { bar, card, count, facts, number, prose, state } from './show.js';
 
 export const nodes = async ({ mesh }) => [
   h('h1', null, 'Nodes'),
+  health(mesh.health, 0),
   h('div.grid', null, mesh.nodes.map((node) => h('div', { 'data-key': node.id }, member(node, mesh.tenant)))),
   !mesh.tenant && h('p.quiet', null, 'To add a node, run ', h('code', null, 'collect token join'), ' and start the command that it prints on the new host.'),
 ];

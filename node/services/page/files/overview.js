@@ -4,17 +4,19 @@ import { button, control } from './act.js';
 import { headline } from './alerts.js';
 import { get } from './api.js';
 import { h } from './dom.js';
+import { temporary } from './settings.js';
 import { bar, card, count, duration, lasting, number, prose, state, table, when } from './show.js';
 import { throughput } from './throughput.js';
 
 const SHOWN = 5; // names in a group
 
 export const overview = async ({ mesh, query }) => {
-  const [failures, alerts, chart] = await Promise.all([get('/v1/failures'), get('/v1/alerts'), throughput(mesh, query)]);
+  const [failures, alerts, chart, changes] = await Promise.all([get('/v1/failures'), get('/v1/alerts'), throughput(mesh, query), !mesh.tenant && temporary()]);
   const firing = alerts.filter((alert) => alert.state === 'firing' && !['failed', 'health'].includes(alert.rule)); // those have cards of their own
   return [
     h('h1.hidden', null, 'Overview'),
     health(mesh.health, alerts.filter((alert) => alert.state === 'firing' && !alert.silenced).length),
+    changes,
     h('div.grid', null, card('Tasks', states(mesh.tasks)), card(h('a', { href: '#/tasks?sort=-lag' }, 'Furthest behind'), behind(mesh.behind))),
     card('Why tasks failed', failures.groups.length
       ? failures.groups.map(group)
@@ -26,7 +28,7 @@ export const overview = async ({ mesh, query }) => {
   ];
 };
 
-const health = ({ state: how, summary, concerns }, open) =>
+export const health = ({ state: how, summary, concerns }, open) =>
   h('section.verdict', { 'data-state': how }, h('h2', null, summary[0].toUpperCase() + summary.slice(1)),
     open > 0 && h('p', null, h('a.error', { href: '#/alerts' }, `${count(open, 'alert')} to look at`)),
     concerns.map((concern) => h('div.concern', { 'data-key': concern.id },
@@ -52,7 +54,7 @@ const group = ({ cause, last_at: last, tasks }) => {
   return h('div.cause', { 'data-key': cause },
     h('div', null, h('p.error', null, cause),
       h('p.quiet', null, ids.slice(0, SHOWN).map((id) => [h('a', { href: `#/tasks/${id}` }, tasks[id]), ' ']),
-        ids.length > SHOWN && `and ${number(ids.length - SHOWN)} more `, '· ', when(last))),
+        ids.length > SHOWN && [h('a', { href: `#/tasks?${new URLSearchParams({ cause })}` }, `and ${number(ids.length - SHOWN)} more`), ' '], '· ', when(last))),
     button(ids.length > 1 ? `Retry all ${number(ids.length)}` : 'Retry', () => control('retry', ids)));
 };
 

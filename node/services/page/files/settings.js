@@ -1,19 +1,30 @@
 // The settings of the mesh: their values, who changed them, and the way back.
 
 import { attempt, button, confirmed, say } from './act.js';
+import { audit, backup, tenants, tokens } from './admin.js';
 import { ask, get, post } from './api.js';
 import { h } from './dom.js';
-import { card, count, prose, table, when } from './show.js';
+import { card, count, prose, table, tabs, when } from './show.js';
 
-export const settings = async () => {
+export const settings = ({ ref }) => tabs(h('h1', null, 'Settings'), '#/settings', ref, [
+  ['', 'Values', values], ['tenants', 'Tenants', tenants], ['tokens', 'Tokens', tokens], ['audit', 'Audit', audit], ['backup', 'Backup', backup],
+]);
+
+/** For the overview: the values that end by themselves. */
+export const temporary = async () => {
+  const found = (await get('/v1/config')).settings.filter(({ until }) => until);
+  return found.map(({ key, value, who, until }) =>
+    h('p.notice', null, `${who} has set `, h('a', { href: '#/settings' }, key), ` to ${text(value)}. That ends `, when(until), '.'));
+};
+
+const values = async () => {
   const [now, history] = await Promise.all([get('/v1/config'), get('/v1/config/history')]);
   const apart = now.nodes.filter((node) => !node.in_step);
   return [
-    h('h1', null, 'Settings'),
     h('p', null, `Revision ${now.revision} is in use on ${now.nodes.length - apart.length} of ${count(now.nodes.length, 'node')}.`,
       apart.map((node) => ` ${node.name} ${node.revision === null ? 'is away' : 'has other values'}.`)),
     card('Change a setting', form()),
-    card('Values', table([['Key'], ['Value'], ['Changed'], ['Actions']], now.settings.map(valueRow))),
+    card('Values', table([['Key'], ['Value'], ['Changed'], ['Actions', 'number']], now.settings.toSorted((one, other) => !one.who - !other.who).map(valueRow))),
     card('History', table([['Revision'], ['Who'], ['Changes'], ['Actions']], history.map(revisionRow), 'Nothing was changed yet.')),
   ];
 };
@@ -40,10 +51,10 @@ const form = () => {
     const { key, value, expires } = Object.fromEntries(new FormData(event.target));
     attempt(() => change(key.trim(), parsed(value), expires.trim() || null));
   };
-  return h('form', { id: 'setting', onsubmit: save },
+  return h('form', { id: 'setting', onsubmit: save }, h('div.fields', null,
     h('label', null, 'Key', h('input', { name: 'key', required: true })),
     h('label', null, 'Value, as text or JSON', h('input', { name: 'value', required: true })),
-    h('label', null, 'Undo it after a time, such as 10m', h('input', { name: 'expires' })),
+    h('label', null, 'Undo it after a time, such as 10m', h('input', { name: 'expires' }))),
     h('button.primary', null, 'Save'));
 };
 
@@ -58,9 +69,9 @@ const valueRow = (setting) => ({
   key: setting.key,
   cells: [
     [h('code', null, setting.key), h('div.quiet', null, prose(setting.about))],
-    text(setting.value),
+    h('code', null, text(setting.value)),
     setting.who && [`${setting.who}, `, when(setting.at), setting.until && h('div', null, 'ends ', when(setting.until))],
-    [h('button', { onclick: () => edit(setting) }, 'Edit'), setting.who && button('Unset', () => change(setting.key, null))],
+    [h('button', { onclick: () => edit(setting) }, 'Edit'), ' ', setting.who && button('Unset', () => change(setting.key, null))],
   ],
 });
 

@@ -53,3 +53,12 @@ export const table = (columns, rows, empty) =>
       h('tbody', null, rows.map(({ key, cells }) =>
         h('tr', { 'data-key': key }, cells.map((cell, at) => h('td', { class: columns[at][1] }, cell)))))))
     : h('p.quiet', null, empty);
+
+/** `head`, a tab for each of `parts`, and the content of the chosen part. A part: [name, title, function of `given`]. */
+export const tabs = async (head, address, chosen, parts, ...given) => {
+  const [shown, , content] = parts.find(([name]) => name === chosen) ?? parts[0];
+  return [head,
+    h('nav.tabs', { 'aria-label': 'Parts' }, parts.map(([name, title]) =>
+      h('a', { href: `${address}${name && `/${name}`}`, 'aria-current': name === shown && 'page' }, title))),
+    h('div', { 'data-key': shown }, await content(...given))];
+};

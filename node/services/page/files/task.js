@@ -1,10 +1,10 @@
 // One task: what it does and why, what failed, and its parts.
 
-import { attempt, button, control, say, slowDown } from './act.js';
+import { attempt, button, control, normalButton, say, slowDown } from './act.js';
 import { get, taskPath } from './api.js';
 import { bars } from './chart.js';
 import { h, svg } from './dom.js';
-import { amount, bar, card, count, duration, facts, number, prose, state, table, when } from './show.js';
+import { amount, bar, card, count, duration, facts, number, prose, state, table, tabs, when } from './show.js';
 
 const LETTERS = 50;
 const RUNS = 60;
@@ -14,14 +14,10 @@ const OVER = ['succeeded', 'partial', 'failed', 'cancelled'];
 export const task = async ({ ref, part, mesh }) => {
   const about = await get(taskPath(ref));
   const names = Object.fromEntries(mesh.nodes.map((node) => [node.id, node.name]));
-  const [, , content] = PARTS.find(([name]) => name === (part ?? '')) ?? PARTS[0];
-  return [
-    h('p.quiet', null, h('a', { href: '#/tasks' }, 'Tasks'), about.tenant !== 'default' && ` / ${about.tenant}`),
+  return tabs([
+    h('p.quiet', null, h('a', { href: '#/tasks' }, 'Tasks'), about.tenant !== 'default' && ` / ${about.tenant}`, ` / ${about.id}`),
     h('div.title', null, h('h1', null, about.name ?? about.id), state(about.state), h('div.actions', null, buttons(about))),
-    h('nav.tabs', { 'aria-label': 'Parts' }, PARTS.map(([name, title]) =>
-      h('a', { href: `#/tasks/${ref}${name && `/${name}`}`, 'aria-current': name === (part ?? '') && 'page' }, title))),
-    h('div', { 'data-key': part ?? '' }, await content(about, names)),
-  ];
+  ], `#/tasks/${ref}`, part, PARTS, about, names);
 };
 
 const buttons = (about) => {
@@ -42,7 +38,7 @@ const summary = async (about, names) => {
   const run = about.run;
   return [
     about.late_s > 0 && h('p.notice', null, `This run should have ended ${duration(about.late_s)} ago.`),
-    run?.anomalies.map(({ text }) => h('p.notice', null, `The last run was unusual: ${text}.`)),
+    run?.anomalies.length > 0 && h('p.notice', null, `The last run was unusual: ${remarks(run)}.`, normalButton(about.id, run.id)),
     why.reasons.length > 0 && card('Why', reasons(why.reasons.slice(0, REASONS)), why.reasons.length > REASONS &&
       h('details', null, h('summary', null, `${why.reasons.length - REASONS} more`), reasons(why.reasons.slice(REASONS)))),
     run && card(OVER.includes(run.state) ? 'Last run' : 'This run', bar(run.progress), facts([
@@ -55,7 +51,7 @@ const summary = async (about, names) => {
     (coverage.wanted || coverage.covered.length > 0 || coverage.cursor !== null) && card('What is collected', covered(coverage),
       idle && coverage.gaps.length > 0 && h('div.actions', null, button('Collect the gaps', () => control('run', [about.id]), { kind: 'primary' }))),
     card('About', facts([
-      ['id', about.id], ['mode', about.mode], ['priority', String(about.priority)], ['next run', about.next_run_at && when(about.next_run_at)],
+      ['mode', about.mode], ['priority', String(about.priority)], ['next run', about.next_run_at && when(about.next_run_at)],
       ['age of its data', about.lag_s && duration(about.lag_s)], ['rate limit', about.spec.limits?.rate && `${amount(about.spec.limits.rate)}/s`],
       ['scheduled by', names[about.steward] ?? about.steward], ['created', when(about.created_at)],
     ])),
@@ -145,7 +141,7 @@ const runs = async (about) => {
     found.reverse().map((run) => ({
       key: run.id,
       cells: [state(run.state), when(run.started_at), run.finished_at ? duration(took(run)) : '–',
-        number(run.records.written), number(run.records.dead), h('span.error', null, remarks(run))],
+        number(run.records.written), number(run.records.dead), [h('span.error', null, remarks(run)), run.anomalies.length > 0 && normalButton(about.id, run.id)]],
     })), 'It has not run yet.'));
 };
 

@@ -11,6 +11,7 @@ const COLUMNS = [
 ];
 const ACTIONS = ['pause', 'resume', 'retry', 'cancel'];
 const LIMIT = 100;
+const CAUSES = 10;
 const SORTED = 2000; // a node cannot sort more tasks, so it tries only if you ask
 
 const total = (mesh) => Object.values(mesh.tasks).reduce((a, b) => a + b, 0);
@@ -20,7 +21,10 @@ const marked = new Set();
 export const tasks = async ({ mesh, query, refresh }) => {
   const filter = { state: query.get('state'), name: query.get('name'), tenant: query.get('tenant'), last_run: query.get('last_run') };
   const sort = query.get('sort') ?? (!filter.name && (mesh.tasks[filter.state] ?? total(mesh)) > SORTED ? '' : '-updated');
-  const page = await get('/v1/tasks', { ...filter, sort, limit: LIMIT, cursor: query.get('cursor') });
+  const cause = query.get('cause');
+  const groups = cause || filter.last_run || filter.state === 'failed' ? (await get('/v1/failures')).groups : [];
+  const page = cause ? await failedFor(groups.find((group) => group.cause === cause), { ...filter, sort })
+    : await get('/v1/tasks', { ...filter, sort, limit: LIMIT, cursor: query.get('cursor') });
   const shown = new Set(page.items.map((task) => task.id));
   for (const id of marked) if (!shown.has(id)) marked.delete(id);
   const go = (changes) => {
@@ -32,6 +36,8 @@ export const tasks = async ({ mesh, query, refresh }) => {
   return [
     h('h1', null, 'Tasks'),
     filters(mesh, filter, go),
+    (cause || groups.length > 0) && h('div.chips', null, ['', ...groups.slice(0, CAUSES).map((group) => group.cause)].map((text) =>
+      h('button.chip', { title: text, 'aria-pressed': String((cause ?? '') === text), onclick: () => go({ cause: text }) }, text || 'any cause'))),
     actions(page, filter, refresh),
     page.unsorted && h('p.notice', null, 'Too many tasks match to sort them all. Filter them to see the right order.'),
     page.partial && h('p.notice', null, `Tasks may be missing: no node answered for ${count(page.missing.length, 'slot')}.`),
@@ -40,6 +46,13 @@ export const tasks = async ({ mesh, query, refresh }) => {
       query.get('cursor') && h('button', { onclick: () => go({}) }, 'First page'),
       page.next && h('button', { onclick: () => go({ cursor: page.next }) }, 'Next page')),
   ];
+};
+
+/** The node knows the causes of the 1000 tasks that failed last. `ids`: all that match. */
+const failedFor = async (group, query) => {
+  const found = await get('/v1/tasks', { ...query, last_run: 'failed', sort: query.sort || '-updated', limit: 1000 });
+  const items = found.items.filter(({ id }) => group?.tasks[id]);
+  return { ...found, next: null, items: items.slice(0, LIMIT), ids: items.map(({ id }) => id) };
 };
 
 const filters = (mesh, filter, go) =>
@@ -62,6 +75,7 @@ const actions = (page, filter, refresh) => {
   const all = !marked.size;
   const act = async (action) => {
     if (!all) return control(action, [...marked]);
+    if (page.ids) return control(action, page.ids);
     const given = Object.entries(filter).filter(([, value]) => value);
     const what = given.length ? 'all tasks that match' : 'ALL tasks of the mesh';
     if (!(await confirmed(`${action[0].toUpperCase()}${action.slice(1)} ${what}?`, action))) return undefined;
@@ -70,7 +84,7 @@ const actions = (page, filter, refresh) => {
     return apply(action, given.length ? given : { all: true }, action === 'pause' && { label: 'Resume all that match', work: resume });
   };
   return h('div.actions', null,
-    h('span', null, all ? (page.next ? 'All that match:' : `All ${number(page.items.length)}:`) : `${number(marked.size)} marked:`),
+    h('span', null, all ? (page.next ? 'All that match:' : `All ${number((page.ids ?? page.items).length)}:`) : `${number(marked.size)} marked:`),
     ACTIONS.map((action) => button(action, () => act(action), { disabled: !page.items.length })),
     !all && button('slow down', () => slowDown(page.items.filter(({ id }) => marked.has(id)))),
     !all && h('button.plain', { onclick: () => { marked.clear(); refresh(); } }, 'unmark'));
@@ -103,6 +117,7 @@ const row = (task, box) => {
     h('td', null, h('a', { href: `#/tasks/${task.id}` }, task.name ?? task.id),
       task.tenant !== 'default' && h('span.quiet', null, ` ${task.tenant}`)),
     h('td', null, state(task.state), ' ', task.late_s > 0 && state('late'), run?.anomalies.length > 0 && state('unusual'),
+      task.state === 'scheduled' && run?.state === 'failed' && state('failed'),
       task.reason && h('p.reason', { title: task.reason }, task.reason)),
     h('td.wide', null, bar(run?.progress)),
     h('td.number', null, number(run?.records.written)),
