@@ -103,6 +103,6 @@ ROUTES = (
         body=TaskFile,
         media=(JSON, TOML),
         answers={200: Sample},
-        problems=(404, 409, 422, 429, 503),
+        problems=(409, 422, 429, 503),
     ),
 )
