@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import uuid
 from collections.abc import AsyncIterator, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -100,10 +99,10 @@ class TaskRouter:
     def operations(self) -> Mapping[str, Operation]:
         """What other nodes may ask of this node."""
         reads, controls = self._reads, Controls(self._reads, self._writes, self._host.registry)
-        submits = Submits(self._writes)
+        submits = Submits(reads, self._writes)
         return {
             "submit": submits.submit,
-            "submitted": partial(submits.submitted, reads),
+            "submitted": submits.submitted,
             "control": controls.control,
             "belongs": reads.belongs,
             "task": reads.task,

@@ -24,8 +24,8 @@ from state.ledger import Ledger
 class Submits:
     """Arguments and answers are plain data: other nodes call this."""
 
-    def __init__(self, writes: TaskWrites) -> None:
-        self.core, self.writes = writes.core, writes
+    def __init__(self, reads: TaskReads, writes: TaskWrites) -> None:
+        self.core, self.reads, self.writes = writes.core, reads, writes
 
     async def submit(self, arguments: dict[str, Any]) -> Any:
         """Create all groups of tasks in one slot, or none. The same request again changes nothing.
@@ -59,9 +59,9 @@ class Submits:
         ]
         return {"created": created or bool(new), "level": level, "tasks": tasks}
 
-    async def submitted(self, reads: TaskReads, arguments: dict[str, Any]) -> Any:
+    async def submitted(self, arguments: dict[str, Any]) -> Any:
         """The answer of `submit` for one task of a batch that is sent again. Raises Refused 404 if it is unknown."""
-        reader = reads.known(arguments["id"])
+        reader = self.reads.known(arguments["id"])
         if reader.raw != arguments["spec"]:
             raise _key_reused()
         level = self._disks(reader.id.slot, arguments["durability"])

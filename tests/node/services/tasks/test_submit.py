@@ -28,7 +28,7 @@ class Replica:
     def __init__(self, host: Host) -> None:
         writes = TaskWrites(host.driver, host.health.check_intake)
         self.reads = TaskReads(host.core, host.driver.compactor)
-        self.submits, self.controls = Submits(writes), Controls(self.reads, writes, host.registry)
+        self.submits, self.controls = Submits(self.reads, writes), Controls(self.reads, writes, host.registry)
 
 
 class Pair:
