@@ -1,11 +1,12 @@
 """The node's cache, as the plugins of one tenant see it. `node.services.cache` answers its questions."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from node.execution.plugin_context import Ask
 from node.problems import Refused
 from plugins.api import Retryable
+from state.portions import in_portions
 
 LARGEST = 3 << 20
 """Bytes of a value, and of the values in one question. Twice as much still fits into a message between nodes."""
@@ -25,8 +26,9 @@ class TenantCache:
     async def put(
         self, kind: str, entries: Mapping[str, bytes], *, ttl: float, durable: bool = False
     ) -> None:
-        for portion in _portions(entries):
-            await self._call("cache.put", kind=kind, entries=portion, ttl=ttl, durable=durable)
+        fitting = [entry for entry in entries.items() if len(entry[1]) <= LARGEST]
+        for portion in in_portions(fitting, lambda entry: len(entry[1]), LARGEST):
+            await self._call("cache.put", kind=kind, entries=dict(portion), ttl=ttl, durable=durable)
 
     async def _call(self, operation: str, **arguments: Any) -> Any:
         try:
@@ -35,18 +37,3 @@ class TenantCache:
             if arguments["durable"]:
                 raise Retryable(str(refused), code="cache") from None
             return None
-
-
-def _portions(entries: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
-    portion: dict[str, bytes] = {}
-    size = 0
-    for key, value in entries.items():
-        if len(value) > LARGEST:
-            continue
-        if size + len(value) > LARGEST:
-            yield portion
-            portion, size = {}, 0
-        portion[key] = value
-        size += len(value)
-    if portion:
-        yield portion
