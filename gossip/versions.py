@@ -23,7 +23,7 @@ Rules for changing a format that is sent or stored:
 7.  Rules 1 and 3 also hold on disk. Any other change raises `node.files.FORMAT` or the version in the file's
     header. An older program then refuses the file, says why and changes nothing.
 
-Protocol 1 is the first release. Protocol 2 brought facts in pieces (`state.pieces`) and bundles between nodes.
+Protocol 1 is the first release. Protocol 2 brought facts in pieces, summaries of old runs, and bundles between nodes.
 """
 
 from collections.abc import Iterable

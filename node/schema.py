@@ -363,6 +363,14 @@ class Run(msgspec.Struct, kw_only=True):
     anomalies: list[Anomaly] = []
 
 
+class Pruned(msgspec.Struct):
+    """The runs that are no longer listed. `runs`: how many ended in which state. The sums are of the good ones."""
+
+    runs: dict[str, int]
+    records: Records
+    bytes: int
+
+
 class Task(msgspec.Struct, kw_only=True):
     """A task and its latest run. `reason`: why it is in this state. `warnings`: what its owner should know.
 
@@ -390,6 +398,7 @@ class Task(msgspec.Struct, kw_only=True):
     forecast: Forecast | None = None
     lag_s: float | None = None
     late_s: float | None = None
+    pruned: Pruned | None = None
 
 
 class SubmitPlan(msgspec.Struct, kw_only=True):
@@ -967,6 +976,7 @@ class Deletion(msgspec.Struct, kw_only=True):
     name: str | None = None
     tenant: str | None = None
     tasks: int = 0
+    runs: int = 0
     records: int = 0
     dead_letters: int = 0
     plan: bool = False

@@ -10,6 +10,7 @@
     erased       takes the records of erased dead letters out of facts
     coverage     arithmetic of ranges: gaps and overlaps
     portions     splits a list into messages of a limited size
+    summaries    decides which facts of old runs a summary replaces
     pieces       carries a fact that is too large for one envelope
     snapshot     what is left of a ledger after compaction
     replay       rebuilds the ledgers from the log at start

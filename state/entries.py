@@ -9,7 +9,7 @@ from typing import NamedTuple
 from pyroaring import BitMap
 
 from state.envelope import SegmentId, Writer
-from state.facts import Ended, Group, Letter, Part, Plan, Progress, RunFact, Wish
+from state.facts import Ended, Group, Letter, Part, Plan, Progress, RunFact, Summary, Wish
 
 _NONE = frozenset[str]()
 
@@ -17,7 +17,7 @@ _NONE = frozenset[str]()
 class RunFacts:
     """All facts about one run, by author where authors may differ."""
 
-    __slots__ = ("cleared", "ended", "facts", "letters", "live", "plans")
+    __slots__ = ("cleared", "ended", "facts", "letters", "live", "plans", "writers")
 
     def __init__(self) -> None:
         self.facts: dict[Writer, RunFact] = {}
@@ -26,18 +26,29 @@ class RunFacts:
         self.ended: dict[str, Ended] = {}
         self.letters: dict[str, Letter] = {}
         self.cleared: set[str] = set()
+        self.writers: dict[Writer, list[str]] = {}
+        """The authors of all these facts, each with the ids of its letters."""
 
 
 class TaskFacts:
     """The facts about one task, except its spec and a first run that ended without incident."""
 
-    __slots__ = ("erased", "runs", "wishes")
+    __slots__ = ("erased", "old_letters", "runs", "summaries", "wishes")
 
     def __init__(self) -> None:
         self.erased: frozenset[str] = _NONE
         """Ids of dead letters."""
         self.wishes: list[Wish] = []
         self.runs: dict[str, RunFacts] = {}
+        self.summaries: tuple[Summary, ...] = ()
+        self.old_letters: dict[tuple[str, Writer], dict[str, Letter]] = {}
+        """Of the runs that a summary has replaced."""
+
+    def letters(self) -> dict[tuple[str, str], Letter]:
+        """All dead letters by run and id, also those that are no longer listed."""
+        old = ((at[0], self.old_letters[at]) for at in sorted(self.old_letters))
+        new = ((name, run.letters) for name, run in self.runs.items() if run.letters)
+        return {(name, letter.id): letter for name, some in (*old, *new) for letter in some.values()}
 
     def run(self, name: str) -> RunFacts:
         found = self.runs.get(name)

@@ -13,6 +13,7 @@ MessagePack array of the struct named beside the key. New fields are added at th
     d|batch|index|run|writer|n        Finished      shards that ended (immutable)
     l|batch|index|run|writer|n        Letters       dead letters (immutable)
     x|batch|index|run|writer|n        Cleared       dead letters that were replayed or erased (immutable)
+    s|batch|index|name|writer|hash|n  Piece         of a Summary (immutable)
     e|writer                          StewardClaim  this writer is the slot's steward
 """
 
@@ -290,6 +291,63 @@ class Cleared(Fact, frozen=True, array_like=True):
     erased: bool = False
 
 
+class Collected(Fact, frozen=True, array_like=True):
+    """What the runs of one revision leave to later runs. run: the last of them."""
+
+    run: str
+    generation: Number
+    revision: Number
+    cursor: Any = None
+    notes: dict[str, Any] = {}
+    fields: Fields = {}
+    covered: list[tuple[Any, Any]] = []
+
+
+class Sample(Fact, frozen=True, array_like=True):
+    """What predictions need of a good run. errors: failed attempts. streams: records, if there were several."""
+
+    generation: Number
+    scheduled_ms: Millis
+    started_ms: Millis
+    finished_ms: Millis
+    read: Number
+    bytes: Number
+    dead: Number
+    errors: Number
+    streams: dict[str, Number]
+
+
+class Summary(Fact, frozen=True, array_like=True):
+    """Takes the place of a task's old runs; see `state.summaries`.
+
+    replaces: writer -> the number of its last summary that this summary includes.
+    through: writer -> the last run whose facts it replaces. last: the last of all. due_ms: when that was due.
+    requested: the runs that users had asked for, and how they ended.
+    unfinished: runs whose facts stay.
+    with_letters: runs whose dead letters stay, and how many are listed. erased: ids of the others.
+    states: how many runs ended how. totals: of the good runs.
+    """
+
+    number: Whole = 0
+    writer: str = ""
+    replaces: dict[str, Whole] = {}
+    through: dict[str, str] = {}
+    last: str = ""
+    due_ms: Millis = 0
+    requested: dict[str, str] = {}
+    unfinished: list[str] = []
+    with_letters: dict[str, Number] = {}
+    erased: list[str] = []
+    states: dict[str, Number] = {}
+    totals: Totals = Totals()
+    collected: list[Collected] = []
+    samples: list[Sample] = []
+
+    @property
+    def name(self) -> str:
+        return f"{self.number}-{self.writer}"
+
+
 class Piece(Fact, frozen=True, array_like=True):
     """One of `count` pieces of another fact; see `state.pieces`."""
 
@@ -314,6 +372,7 @@ KINDS: dict[str, type[Fact]] = {
     "d": Finished,
     "l": Letters,
     "x": Cleared,
+    "s": Piece,
     "e": StewardClaim,
 }
 _WRITER_AT = dict.fromkeys(KINDS, 4) | {"b": 3, "o": 2, "w": 3, "e": 1}

@@ -3,8 +3,8 @@
 import msgspec
 
 from sharding.ownership import NO_TOKEN, Token
-from state import facts
-from state.entries import Batch, Outcome, TaskFacts
+from state import facts, summaries
+from state.entries import Batch, Outcome, RunFacts, TaskFacts
 from state.envelope import SegmentId, Writer, writer_boot, writer_node
 from state.facts import (
     MAX_INDEX,
@@ -19,6 +19,7 @@ from state.facts import (
     Progress,
     RunFact,
     StewardClaim,
+    Summary,
     Wish,
 )
 from state.merge import better_end
@@ -92,10 +93,27 @@ class Index:
         index = int(parts[2])
         if not 0 <= index <= MAX_INDEX:
             raise ValueError(f"task {index}; the last one may be {MAX_INDEX}")
-        self._of_run(batch.task(index), parts, fact)
+        self._of_task(batch.task(index), parts, fact)
 
-    def _of_run(self, task: TaskFacts, parts: list[str], fact: facts.Fact) -> None:
-        author, run = Writer(parts[4]), task.run(parts[3])
+    def _of_task(self, task: TaskFacts, parts: list[str], fact: facts.Fact) -> None:
+        kind, name, author = parts[0], parts[3], Writer(parts[4])
+        if task.summaries and summaries.replaced(task.summaries, kind, name, author):
+            return
+        if isinstance(fact, Piece) and kind == "s":
+            if summary := assembled(self.pieces, "|".join(parts), fact, Summary):
+                summaries.add(task, summary)
+        elif isinstance(fact, Cleared) and fact.erased:
+            task.erased |= set(fact.ids)
+            if not summaries.is_past(task.summaries, name):
+                task.run(name).writers.setdefault(author, [])
+        elif not (task.summaries and summaries.replaced(task.summaries, "r", name, author)):
+            self._of_run(task.run(name), parts, fact)
+        elif isinstance(fact, Letters):
+            _add_letters(task.old_letters.setdefault((name, author), {}), fact)
+
+    def _of_run(self, run: RunFacts, parts: list[str], fact: facts.Fact) -> None:
+        author = Writer(parts[4])
+        letters = run.writers.setdefault(author, [])
         if isinstance(fact, RunFact):
             run.facts[author] = fact
         elif isinstance(fact, Plan):
@@ -110,14 +128,26 @@ class Index:
                 known = run.ended.get(ended.key)
                 run.ended[ended.key] = ended if known is None else better_end(known, ended)
         elif isinstance(fact, Letters):
-            for letter in fact.letters:
-                known_letter = run.letters.get(letter.id)
-                if known_letter is None or _letter_order(known_letter) < _letter_order(letter):
-                    run.letters[letter.id] = letter
-        elif isinstance(fact, Cleared) and fact.erased:
-            task.erased |= set(fact.ids)
+            letters += [letter.id for letter in fact.letters]
+            _add_letters(run.letters, fact)
         elif isinstance(fact, Cleared):
             run.cleared.update(fact.ids)
+
+    def replaced(self, key: str) -> bool:
+        """Whether a summary has taken the place of this fact."""
+        try:
+            kind, batch, index, name, author, *_ = key.split("|")
+            known = self.batches[batch].tasks[int(index)].summaries
+            return kind in "rpzqdlxs" and summaries.replaced(known, kind, name, author)
+        except (KeyError, ValueError):
+            return False
+
+
+def _add_letters(letters: dict[str, Letter], fact: Letters) -> None:
+    for letter in fact.letters:
+        known = letters.get(letter.id)
+        if known is None or _letter_order(known) < _letter_order(letter):
+            letters[letter.id] = letter
 
 
 def _letter_order(letter: Letter) -> tuple[int, bytes]:

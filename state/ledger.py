@@ -248,9 +248,9 @@ class Ledger:
             if batch is not None and (batch in rows or batch in gone):
                 if batch in rows:
                     rows[batch].append(self._as_kept(key, value))
-                self._forget_key(key)
             else:
                 kept[key] = value
+        self._keep_only(kept)
         self._close_segments(kept)
         for name in [*rows, *gone]:
             self.batches.pop(name, None)
@@ -258,11 +258,16 @@ class Ledger:
         return rows
 
     def _newest(self) -> Iterable[tuple[str, bytes]]:
-        """Every key once, with its newest value. The records of erased dead letters are left out."""
+        """Every key once, with its newest value. Erased records are left out, and so are the facts of pruned runs."""
         erased: dict[str | None, set[tuple[int, str]]] = {}
         for name, batch in self.batches.items():
             erased[name] = {(index, letter) for index, task in batch.tasks.items() for letter in task.erased}
+        pruned = {
+            name for name, batch in self.batches.items() for task in batch.tasks.values() if task.summaries
+        }
         for key, value in self._stored():
+            if pruned and batch_of(key) in pruned and self._index.replaced(key):
+                continue
             letters = erased.get(batch_of(key)) if key[:1] in "lw" else None
             yield key, without_erased(key, value, letters) if letters else value
 
@@ -284,12 +289,14 @@ class Ledger:
         self._late = {key: seq for key, seq in self._late.items() if seq == _ANY and key in kept}
         self.floors, self.growth = dict(self.heads), 0
 
-    def _forget_key(self, key: str) -> None:
-        place = self._places.pop(key, None)
-        if place is not None:
+    def _keep_only(self, kept: Mapping[str, bytes]) -> None:
+        for key in self._places.keys() - kept.keys():
+            place = self._places.pop(key)
             self._entries.pop((place.client, place.clock), None)
-        elif self._index.pieces:
-            self._index.pieces.pop(key.rpartition("|")[0], None)
+        waiting = self._index.pieces.items()
+        self._index.pieces = {
+            name: some for name, some in waiting if f"{name}|{min(some, default=0)}" in kept
+        }
 
     def _as_kept(self, key: str, value: bytes) -> Kept:
         place = self._places.get(key)

@@ -10,13 +10,28 @@ Rules:
 - Shard: if it ended for one steward, it has ended for all. Of two ends the better one counts.
 """
 
+import functools
 from collections.abc import Iterable, Mapping
+from operator import attrgetter
 from typing import Any
 
 import msgspec
 
 from state.entries import Batch, RunFacts, TaskFacts
-from state.facts import FIRST_RUN, Ended, Fields, Letter, Live, Plan, RunFact, Totals, Wish, united
+from state.facts import (
+    FIRST_RUN,
+    Collected,
+    Ended,
+    Fields,
+    Letter,
+    Live,
+    Plan,
+    RunFact,
+    Summary,
+    Totals,
+    Wish,
+    united,
+)
 
 TERMINAL = frozenset({"succeeded", "partial", "cancelled", "failed"})
 _FINALITY = {"running": 0, "failed": 1, "cancelled": 2, "partial": 3, "succeeded": 4}
@@ -190,6 +205,10 @@ def plan_of(run: RunFacts) -> Plan | None:
 
 def run_fact(facts: Mapping[Any, RunFact] | Iterable[RunFact]) -> RunFact | None:
     """The fact that determines the state of a run. None if no steward has started it."""
+    if type(facts) is dict and len(facts) == 1:  # the usual case, asked for each run that is kept
+        only: RunFact
+        (only,) = facts.values()
+        return only
     values = facts.values() if isinstance(facts, Mapping) else facts
     return max(
         values, key=lambda fact: (_FINALITY.get(fact.state, 0), fact.token, fact.finished_ms), default=None
@@ -227,15 +246,9 @@ def letters_of(task: TaskFacts, replay: str = "") -> list[tuple[str, Letter]]:
     """
     runs = [run for name, run in task.runs.items() if run.cleared and (name == replay or _published(run))]
     cleared = {i for run in runs for i in run.cleared} | task.erased
-    latest = {
-        i: name for name, run in sorted(task.runs.items()) for i in run.letters
-    }  # a retry meets them again
-    return [
-        (name, run.letters[i])
-        for name, run in sorted(task.runs.items())
-        for i in sorted(run.letters)
-        if i not in cleared and latest[i] == name
-    ]
+    letters = sorted(task.letters().items())
+    latest = {i: name for (name, i), _ in letters}  # a retry meets them again
+    return [(name, letter) for (name, i), letter in letters if i not in cleared and latest[i] == name]
 
 
 def _published(run: RunFacts) -> bool:
@@ -248,32 +261,45 @@ def first_request(batch: Batch) -> Request:
     return Request(FIRST_RUN, 0, batch.created_ms, "run")
 
 
+def fullest(task: TaskFacts) -> Summary | None:
+    """The summary that has counted the most runs."""
+    return max(task.summaries, key=lambda one: sum(one.states.values()), default=None)
+
+
+def collected(task: TaskFacts, generation: int, revision: int = 0) -> list[Collected]:
+    """What the runs of this generation have left since a revision, oldest first. For ranges see `covered`."""
+    found = [one for summary in task.summaries for one in summary.collected]
+    for name, run in task.runs.items():
+        if (fact := run_fact(run.facts)) is not None:
+            plan, new = (plan_of(run), fact.totals.fields) if fact.published else (None, {})
+            found.append(
+                Collected(name, fact.generation, fact.revision, fact.cursor, plan.notes if plan else {}, new)
+            )
+    found = [one for one in found if one.generation == generation and one.revision >= revision]
+    return sorted(found, key=attrgetter("run"))
+
+
 def notes(task: TaskFacts, generation: int, revision: int = 0) -> dict[str, Any]:
     """What the plans of all published runs of this generation have noted since a revision. The latest counts."""
-    found: dict[str, Any] = {}
-    for _, run in sorted(task.runs.items()):
-        fact, plan = run_fact(run.facts), plan_of(run)
-        if fact is not None and plan is not None and fact.generation == generation and fact.published:
-            found.update(plan.notes if fact.revision >= revision else {})
-    return found
+    return {name: note for one in collected(task, generation, revision) for name, note in one.notes.items()}
 
 
 def fields(task: TaskFacts, generation: int) -> Fields:
     """All fields that the published runs of this generation have found."""
-    found: Fields = {}
-    for _, run in sorted(task.runs.items()):
-        fact = run_fact(run.facts)
-        if fact is not None and fact.generation == generation and fact.published:
-            found = united(found, fact.totals.fields)
-    return found
+    return functools.reduce(united, (one.fields for one in collected(task, generation)), {})
 
 
 def covered(task: TaskFacts, generation: int) -> list[tuple[str, tuple[Any, Any]]]:
     """`(run, [from, to))` for every part of a range that a published run of this generation covers.
 
     Several shards may cover one part; then all must have succeeded. A part that a retry completed appears once.
+    The parts of pruned runs have no run.
     """
     found: dict[tuple[str, str], tuple[str, tuple[Any, Any]]] = {}
+    for old in (
+        one for summary in task.summaries for one in summary.collected if one.generation == generation
+    ):
+        found.update({("", repr(part)): ("", part) for part in old.covered})
     for name, run in sorted(task.runs.items()):
         fact, plan = run_fact(run.facts), plan_of(run)
         if fact is None or plan is None or fact.generation != generation or not fact.published:

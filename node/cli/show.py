@@ -103,7 +103,7 @@ def show(
         collect show weather --coverage
 
     Args:
-        runs: Show its runs, oldest first.
+        runs: Show its last runs, oldest first.
         shards: Show the shards of its last run.
         coverage: Show which ranges are collected, which are missing, and which were collected twice.
         spec: Show its specification as JSON.
@@ -297,6 +297,9 @@ def task_text(task: Task, names: Names) -> str:
             "run": run.id,
             **{f"run {k}": v for k, v in run_row(run).items() if k != "run" and v is not None},
         }
+    if pruned := task.pruned:
+        states = ", ".join(f"{count:,} {state}" for state, count in pruned.runs.items())
+        head["pruned runs"] = f"{states}; {pruned.records.written:,} records written"
     return facts(head | _outlook(task), colour=colourful())
 
 

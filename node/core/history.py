@@ -23,6 +23,7 @@ from state.envelope import Writer
 from state.facts import Fact, Finished, Part, Progress
 from state.ledger import Ledger
 from state.snapshot import Kept, batch_of
+from state.summaries import EVERY_WRITER, is_past
 
 ENDS_IN_A_FACT = 200
 """Ends of shards. With their positions and errors they stay far below the 1 MiB of an envelope."""
@@ -68,9 +69,18 @@ class History:
 
     def includes(self, other: "History") -> bool:
         """Whether this history has all runs of the other, and all that users asked there."""
-        return (
-            self.same_submit(other) and other.entry.heard <= self.entry.heard and other.runs() <= self.runs()
-        )
+        tasks, missing = self.entry.tasks, other.runs() - self.runs()
+        pruned = all(index in tasks and is_past(tasks[index].summaries, run) for index, run in missing)
+        return self.same_submit(other) and other.entry.heard <= self.entry.heard and pruned
+
+    def for_every_writer(self) -> None:
+        """Let the summaries hold for all writers, because each mesh knows the same runs under other writers."""
+        for task in self.entry.tasks.values():
+            late = [name for name in sorted(task.runs) if is_past(task.summaries, name)]
+            task.summaries = tuple(
+                replace(one, through={**one.through, EVERY_WRITER: one.last}, unfinished=late)
+                for one in task.summaries
+            )
 
     def runs(self) -> set[tuple[int, str]]:
         return {(index, run) for index, task in self.entry.tasks.items() for run in task.runs}
@@ -92,6 +102,9 @@ class History:
             elif kind in "lx":
                 yield self._fact(fact, kind, *place[:2], writer, _name(fact))
         for index, task in self.entry.tasks.items():
+            for summary in task.summaries:
+                key = model.key_of("s", self.id.batch, index, summary.name, writer)
+                yield from ((self.id.batch, *piece) for piece in pieces.split(key, summary))
             for name, run in task.runs.items():
                 yield from self._run(run, index, name, writer)
 

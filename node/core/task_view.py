@@ -16,7 +16,18 @@ from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import covered_by, cursor_of
 from node.core.scheduling.task import LiveTask
 from node.core.shard_view import ShardReader
-from node.schema import Band, Coverage, DeadLetterItem, ErrorEntry, Forecast, Records, Run, Shard, Task
+from node.schema import (
+    Band,
+    Coverage,
+    DeadLetterItem,
+    ErrorEntry,
+    Forecast,
+    Pruned,
+    Records,
+    Run,
+    Shard,
+    Task,
+)
 from node.spec.effective import Effective, effective
 from plugins import ordering
 from sharding.ids import TaskId
@@ -26,6 +37,7 @@ from state.entries import Batch, RunFacts, TaskFacts
 from state.facts import FIRST_RUN, STAGES, Ended, Live, Totals
 from state.ledger import Ledger
 from state.merge import Desired, Request
+from state.summaries import is_past
 
 NO_FACTS, NO_RUN = TaskFacts(), RunFacts()
 
@@ -144,6 +156,9 @@ class TaskReader:
 
     def _names(self) -> list[str]:
         names = {*self.facts.runs, *[FIRST_RUN] * (self.id.place in self.entry.done)}
+        if summaries := self.facts.summaries:
+            last = max(summary.last for summary in summaries)
+            names = {name for name in names if name > last or not is_past(summaries, name)}
         return sorted(names if self.live_run is None else {*names, self.live_run.name})
 
     def _first_packed(self) -> Run:
@@ -220,7 +235,7 @@ class TaskReader:
         return run
 
     def _forecast(self, run: Run | None) -> Forecast | None:
-        if run is None or len(self.facts.runs) < 2:
+        if run is None or len(self.facts.runs) + len(self.facts.summaries) < 2:
             return None
         past, live = self.work.past, self.live_run
         planned = self.work.scheduled and not self.desired.paused
@@ -270,11 +285,16 @@ class TaskReader:
             spec={**msgspec.to_builtins(self.effective.current), "priority": self.effective.priority},
             run=run and self.with_anomalies(run),
             forecast=forecast,
+            pruned=self._pruned() if self.facts.summaries else None,
             lag_s=self.work.lag(self.wall_ms),
             late_s=self.work.late(self.wall_ms),
             as_of=instant(self.wall_ms),
             warnings=[self._rival_warning(ms, origin) for ms, origin in self.entry.lost],
         )
+
+    def _pruned(self) -> Pruned | None:
+        summary = merge.fullest(self.facts)
+        return Pruned(summary.states, records_of(summary.totals), summary.totals.bytes) if summary else None
 
     def _rival_warning(self, ms: int, origin: str) -> str:
         node, what = self.core.ownership.members.get(NodeId(origin)), self.entry.name and "name"

@@ -39,6 +39,10 @@ def counted() -> Iterator[Figure]:
     ):
         small, large = measure(few), measure(many)
         yield f"calls a {what}, {many:,} over {few:,}", large / small, f"{large:,.0f} and {small:,.0f}"
+    for what, small, large in zip(
+        ("calls a run", "bytes of a history"), *counts.of_runs(500, 5000), strict=True
+    ):
+        yield f"{what}, 5,000 over 500", large / small, f"{large:,.0f} and {small:,.0f}"
 
 
 def compared(against: str) -> Iterator[Figure]:

@@ -15,12 +15,14 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, nullcontext
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, NamedTuple
 
 from node.app import App
 from node.cli.bench_tasks import line
+from node.core.scheduling.state import KEEP_RUNS
 from node.runtime.driver import CoreDriver
 from plugins.api import Range
+from state import snapshot
 from state.storage.log import Log
 from tests.node.core.desk import Desk, spec
 from tests.node.running import local_config, ready, token_of
@@ -164,6 +166,31 @@ def of_shards(count: int) -> float:
                 desk.step()
                 desk.reader(task).task()
     return _calls(profile) / count
+
+
+class RunCost(NamedTuple):
+    """`calls`: of the core, for each run. `bytes`: of all facts of the task."""
+
+    calls: float
+    bytes: int
+
+
+def of_runs(*counts: int, keep: int = KEEP_RUNS) -> Iterator[RunCost]:
+    """Of a task that runs each minute, after so many runs. Each is measured from one summary to the next."""
+    desk, done, cycle = Desk(), 0, keep // 4 + 1
+    desk.join()
+    desk.core.table.keep_runs = keep
+    (task,) = desk.submit(spec("many", schedule="* * * * *", mode="incremental", incremental={"field": "n"}))
+    ledger = desk.core.replicator.ledger(desk.reader(task).id.slot)
+    for count in counts:
+        profile, sizes = cProfile.Profile(), []
+        for number in range(done, count - cycle):
+            desk.next_run(number, notes={"file": number})
+        for number in range(count - cycle, done := count):
+            profile.runcall(desk.next_run, number, notes={"file": number})
+            ledger.compact()
+            sizes.append(len(snapshot.encode(ledger.base())))
+        yield RunCost(_calls(profile) / cycle, max(sizes))
 
 
 def of_files(count: int) -> float:

@@ -129,6 +129,8 @@ def state_of(entry: Batch, index: int, run: str = FIRST_RUN) -> str:
     facts = entry.tasks.get(index)
     if facts is None:
         return "open"
+    if pruned := [summary.requested[run] for summary in facts.summaries if run in summary.requested]:
+        return max(pruned)
     known = merge.run_fact(facts.runs[run].facts) if run in facts.runs else None
     if known is not None and known.state in merge.TERMINAL:
         return known.state

@@ -48,7 +48,7 @@ REQUIRED = (
     "error answered without its secret", "list of one tenant", "task that pauses",
     "job waited for its slot's lease", "job stopped before its lease ended",
     "burst of small tasks", "leased in bulk", "bulk lease taken back on death", "task left its bulk",
-    "outcomes of a batch", "succeeded in a bundle", "left its bundle",
+    "outcomes of a batch", "succeeded in a bundle", "left its bundle", "runs pruned",
     "succeeded in a bundle on another node", "success of a bundle repeated",
     *(f"member of a bundle: {why}" for why in ("slow", "failed", "stopped", "worker died", "node died")),
 )  # fmt: skip

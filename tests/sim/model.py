@@ -159,7 +159,9 @@ class ModelRunner:
             plan = tuple(self._plan(job))
             if self._compares(job):
                 plan = self.sink.agree((job.key.task, job.sink_run), plan)
-            self._end(job, "planned", plans=plan)
+            self._end(
+                job, "planned", plans=plan, notes={job.key.run: True} if b"schedule" in job.spec else {}
+            )
         elif job.key.kind == "publish":
             self.sink.publish((job.key.task, job.sink_run), job.shards)
             self._end(job, "done")
@@ -178,11 +180,13 @@ class ModelRunner:
         start = job.since.value + 1 if job.since is not None and job.since.value is not None else 0
         end = self._size(job)
         cuts = {self.rng.randint(start, end) for _ in range(self.rng.randint(0, 2))} if end > start else set()
-        edges = sorted({start, end, *cuts})
+        edges = sorted({start, max(start, end), *cuts})
         return [ShardPlan(key=f"{a}-{b}", start=a, end=b) for a, b in itertools.pairwise(edges)]
 
     def _size(self, job: Job) -> int:
         source = self.specs[job.key]["source"]
+        if "schedule" in self.specs[job.key]:
+            return self.sink.sizes.setdefault((source["name"], job.key.run), len(self.sink.sizes) + 1)
         size: int = self.sink.sizes.get((source["name"], job.key.run), source["records"])
         return size
 

@@ -9,6 +9,7 @@ from msgspec import structs
 from gossip.versions import PROTOCOL
 from node.core.machine import Core
 from node.core.protocol.messages import Stored
+from node.core.scheduling import pruning
 from state import document, merge
 from state import facts as model
 from state.entries import Batch
@@ -301,3 +302,20 @@ def early_facts_are_dropped() -> list[Change]:
 def newer_kinds_go_to_everybody() -> list[Change]:
     """What an older node does not know is sent to it all the same."""
     return [(Core, "protocol_of", lambda self, node: PROTOCOL + 1)]
+
+
+# ---- pruning
+
+
+@planted
+def summary_forgets_the_one_before() -> list[Change]:
+    """A summary has only what its own runs have collected."""
+
+    def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
+        def collected(work: Any, old: Any) -> Any:
+            old.summaries = ()
+            return real(work, old)
+
+        return collected
+
+    return [around(pruning, "_collected", wrap)]

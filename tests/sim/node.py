@@ -34,6 +34,7 @@ from tests.sim.model import ModelRunner, ModelSink
 from tests.sim.network import Network
 
 WALL = 1_800_000_000_000
+KEEP_RUNS = 2
 TICK = 0.2
 PLUGINS = {"collector:model": "1", "collector:solo": "1", "sink:model": "1", "sink:plain": "1"}
 
@@ -137,6 +138,7 @@ class SimNode:
             self.name, Boot(self.boot), self.config, rng=self.rng, client_id=lambda: self.rng.getrandbits(52),
             sharded=lambda plugin: plugin != "solo", load_archived=storage.batches.load,
         )  # fmt: skip
+        self.core.table.keep_runs = KEEP_RUNS
         self.runner = ModelRunner(self.clock, self.sink, self.rng, self._reported, self._later)
         for promise in self.disk.content.promises:
             self.core.leases.load(promise)

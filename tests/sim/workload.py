@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from node.core.user_facts import FactOf, Origin, Submission, group, run_name, submit_facts, wish
 from node.runtime.calls import Routes
 from state.merge import TERMINAL, run_fact
+from state.summaries import is_past
 from tests.sim.disk import Name
 from tests.sim.model import CHUNK, NOTHING, spec
 from tests.sim.node import SimNode
@@ -99,6 +100,13 @@ class Workload:
             self.world.hits["task that pauses"] += 1
         raws = [self._spec(f"{tenant}-{key}-{i}", records, more) for i in range(self.rng.randint(1, 4))]
         return self._submit(raws, tenant, key, region, through)
+
+    def submit_apart(self, raw: bytes) -> Submitted | None:
+        """A task that other clients and the checkers of single runs leave alone."""
+        if not self._submit([raw], FIRST, "apart", self.world.regions[0], None):
+            return None
+        self._submissions.pop()
+        return self.tasks.pop()
 
     def maybe_burst(self, chance: float) -> list[Submitted]:
         return self.burst() if self._simple.random() < chance else []
@@ -269,7 +277,7 @@ class Workload:
         entry = node.entry_of(task.slot, task.batch)
         facts = entry.tasks.get(task.index) if entry is not None else None
         known = run_fact(facts.runs[run].facts) if facts is not None and run in facts.runs else None
-        return known is not None and known.state in TERMINAL
+        return known.state in TERMINAL if known else facts is not None and is_past(facts.summaries, run)
 
 
 def owns(node: SimNode, slot: int) -> bool:

@@ -30,6 +30,7 @@ from tests.sim.disk import Name
 from tests.sim.model import ModelSink, decoded
 from tests.sim.network import Network
 from tests.sim.node import SimNode
+from tests.sim.schedules import Schedules
 from tests.sim.sessions import Sessions
 from tests.sim.watch import Watch
 from tests.sim.workload import Submitted, Workload
@@ -82,6 +83,7 @@ class World:
             for number in range(1, count + 1)
         ]  # fmt: skip
         self.sessions = Sessions(self, self.seed)
+        self.schedules = Schedules(self)
         self.commons = SimCommons(self)
         self.troubles = faults.Faults(self, self.faults)
 
@@ -142,6 +144,7 @@ class World:
         if self.rng.random() < 0.3:
             self.workload.control()
         self.sessions.step()
+        self.schedules.step()
         self.commons.step()
         if self.rng.random() < 0.2:
             self.troubles.strike()
@@ -179,6 +182,7 @@ class World:
         self.eventually(30.0, checkers.members_agree)
         self.eventually(30.0, checkers.replicas_agree)
         self.eventually(30.0, checkers.one_steward_each)
+        self.schedules.settle()
         self._hold_still()
         self._resume_all()
         self.eventually(60.0, checkers.tasks_end)

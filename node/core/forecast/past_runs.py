@@ -11,14 +11,18 @@ from node.schema import Anomaly, Band, TaskSpec
 from node.spec.effective import Effective
 from node.spec.schedule import next_instant, zone
 from node.spec.units import duration_text
+from sharding.ownership import NO_TOKEN
 from state import merge
 from state.entries import RunFacts, TaskFacts
-from state.facts import RunFact
+from state.facts import RunFact, Sample, StreamProfile, Totals
+from state.summaries import is_past
 
 RECENT = 60
 """Runs that are judged when a node begins to learn, and whose anomalies are kept."""
 OLDEST = 2100
 """Runs that a node learns from: a week of runs every five minutes."""
+SAMPLES = 3
+"""Pruned runs that are remembered for each hour of the week. Their median bears one unusual run."""
 GOOD = ("succeeded", "partial")
 MISSED = "deadline missed"
 
@@ -44,12 +48,41 @@ FIGURES = {
 }
 
 
-def figures_of(run: RunFacts, fact: RunFact) -> dict[str, float]:
+def _errors(run: RunFacts) -> int:
+    return sum(shard.attempt - 1 for shard in run.ended.values())
+
+
+def samples_of(old: TaskFacts, desired: merge.Desired) -> list[Sample]:
+    """What to remember of these runs and summaries, oldest first."""
+    found = {one.scheduled_ms: one for summary in old.summaries for one in summary.samples}
+    partial = {request.run for request in desired.requests if request.kind != "run"}
+    for name, run in old.runs.items():
+        if (fact := merge.run_fact(run.facts)) and fact.state in GOOD and name not in partial:
+            streams = {stream: one.records for stream, one in fact.streams.items() if len(fact.streams) > 1}
+            found[fact.scheduled_ms] = Sample(
+                fact.generation, fact.scheduled_ms, fact.started_ms, fact.finished_ms,
+                fact.totals.read, fact.totals.bytes, fact.totals.dead, _errors(run), streams,
+            )  # fmt: skip
+    hours: dict[int, list[int]] = {}
+    for ms in sorted(found):
+        hours.setdefault(ms // 3_600_000 % (7 * 24), []).append(ms)
+    return [found[ms] for ms in sorted(ms for same in hours.values() for ms in same[-SAMPLES:])]
+
+
+def _as_run(sample: Sample) -> RunFact:
+    return RunFact(
+        NO_TOKEN, "succeeded", sample.scheduled_ms, sample.started_ms, sample.finished_ms,
+        generation=sample.generation, totals=Totals(read=sample.read, bytes=sample.bytes, dead=sample.dead),
+        streams={stream: StreamProfile(records) for stream, records in sample.streams.items()},
+    )  # fmt: skip
+
+
+def figures_of(fact: RunFact, errors: int) -> dict[str, float]:
     found = {
         "records": fact.totals.read,
         "bytes": fact.totals.bytes,
         "duration": (fact.finished_ms - fact.started_ms) / 1000,
-        "errors": sum(shard.attempt - 1 for shard in run.ended.values()),
+        "errors": errors,
         "dead_letters": fact.totals.dead,
     }
     return {name: max(0, value) for name, value in found.items()}
@@ -80,28 +113,32 @@ class PastRuns:
 
     def catch_up(self, facts: TaskFacts, desired: merge.Desired) -> None:
         """Learn from the runs that have ended since the last call."""
-        if len(self._seen) == len(facts.runs):
+        if self._seen == facts.runs.keys():
             return
+        if self.last_good is None and (summary := merge.fullest(facts)):
+            for sample in summary.samples:
+                self._learn(_as_run(sample), sample.errors, None, judge=False)
+        self._seen &= facts.runs.keys()
         kinds = {request.run: request.kind for request in desired.requests}
         names = sorted(facts.runs.keys() - self._seen)
         self._seen.update(names[:-OLDEST])
         for age, name in reversed(list(enumerate(reversed(names[-OLDEST:])))):
             fact = merge.run_fact(facts.runs[name].facts)
-            if fact is None or fact.state not in merge.TERMINAL:
+            if fact is None or fact.state not in merge.TERMINAL or is_past(facts.summaries, name):
                 continue
             self._seen.add(name)
-            found = self._learn(facts.runs[name], fact, kinds.get(name), judge=age < RECENT)
+            found = self._learn(fact, _errors(facts.runs[name]), kinds.get(name), judge=age < RECENT)
             accepted = self._measured(fact) if found and name in desired.normal else ()
             normal = {(figure, stream): value for figure, stream, _, value in accepted}
             self.recent[name] = PastRun(fact, [] if normal else found, normal)
             if len(self.recent) > RECENT:
                 del self.recent[next(iter(self.recent))]
 
-    def _learn(self, run: RunFacts, fact: RunFact, kind: str | None, *, judge: bool) -> list[Anomaly]:
+    def _learn(self, fact: RunFact, errors: int, kind: str | None, *, judge: bool) -> list[Anomaly]:
         if fact.state not in GOOD or kind == "letters" or fact.generation != self.effective.generation:
             return []
         spec, first = self.effective.spec, self.last_good is None
-        self.last_good, self.figures = fact, figures_of(run, fact)
+        self.last_good, self.figures = fact, figures_of(fact, errors)
         found = list(self._schemas.changes(fact.streams)) or ([] if first else list(_new_fields(fact)))
         # A retry does only a part of the work. The first incremental run reads all that was there before.
         if kind != "retry" and not (first and spec.mode == "incremental"):

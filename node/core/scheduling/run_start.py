@@ -16,6 +16,7 @@ from state import merge
 from state.coverage import gaps
 from state.facts import PlannedShard
 from state.merge import Request
+from state.summaries import is_past
 
 
 def opened(work: LiveTask, request: Request, token: Token, now_ms: int, *, sharded: bool) -> LiveRun:
@@ -44,6 +45,7 @@ def _least(work: LiveTask) -> int:
     packed = work.entry.outcome(work.id.place)  # of a small first run
     known = (merge.run_fact(run.facts) for run in work.facts.runs.values())
     published = any(fact is not None and fact.published and fact.totals.written for fact in known)
+    published |= any(summary.totals.written for summary in work.facts.summaries)
     return int(published or (packed is not None and packed.group.written > 0))
 
 
@@ -79,7 +81,7 @@ def _continued(work: LiveTask, run: LiveRun) -> str:
         return run.request.origin
     if not run.continues:
         return ""
-    last = max((name for name in work.facts.runs.keys() - _replays(work) if name < run.name), default="")
+    last = max((name for name in work.facts.runs.keys() - work.replays if name < run.name), default="")
     fact = merge.run_fact(work.facts.runs[last].facts) if last else None
     if fact is None or fact.published or fact.generation != run.generation:
         return ""
@@ -90,11 +92,6 @@ def _continued(work: LiveTask, run: LiveRun) -> str:
     )
 
 
-def _replays(work: LiveTask) -> set[str]:
-    """The runs that replay dead letters."""
-    return {request.run for request in work.desired.requests if request.kind == "letters"}
-
-
 def _overtaken(work: LiveTask, run: LiveRun) -> bool:
     """Whether the retry of a failed run must start like a new run, so that no record is collected twice.
 
@@ -103,10 +100,10 @@ def _overtaken(work: LiveTask, run: LiveRun) -> bool:
     name = run.request.origin
     facts = {known: fact for known, of in work.facts.runs.items() if (fact := merge.run_fact(of.facts))}
     if (failed := facts.get(name)) is None:
-        return False
+        return is_past(work.facts.summaries, name)
     if failed.revision < work.desired.cursor_revision:
         return True
-    replays = _replays(work)
+    replays = work.replays
     later = [
         known
         for known, fact in facts.items()
@@ -145,18 +142,9 @@ def _retry_of(table: SchedulerState, work: LiveTask, run: LiveRun, origin: str) 
 
 def cursor_of(work: LiveTask, generation: int) -> object:
     """The highest cursor that a run of this generation has left; without a field, the last one."""
-    by_field = work.effective.spec.incremental is not None
-    cursor: object = work.desired.cursor if generation == work.desired.generation else None
-    for name in sorted(work.facts.runs):
-        fact = merge.run_fact(work.facts.runs[name].facts)
-        if (
-            fact is not None
-            and fact.generation == generation
-            and fact.revision >= work.desired.cursor_revision
-        ):
-            last = cursor if fact.cursor is None else fact.cursor
-            cursor = ordering.highest(cursor, fact.cursor) if by_field else last
-    return cursor
+    given = work.desired.cursor if generation == work.desired.generation else None
+    runs = merge.collected(work.facts, generation, work.desired.cursor_revision)
+    return work.last_cursor([given, *(run.cursor for run in runs)])
 
 
 def covered_by(work: LiveTask, generation: int) -> list[tuple[object, object]]:

@@ -20,6 +20,8 @@ from state.merge import Request
 from state.replication.behind import CatchUp
 from state.replication.replicator import Replicator
 
+KEEP_RUNS = 200
+"""Of each task. Each takes about 4 KB of memory, and adds a little to the cost of every later run."""
 FEW = 16
 """If more small tasks than this end together, one notice gives their number, instead of one notice for each."""
 
@@ -58,6 +60,7 @@ class SchedulerState:
         self.wall_ms = 0
         self.protocol = OLDEST
         """What the whole mesh speaks."""
+        self.keep_runs = KEEP_RUNS
         self.default_retry = Retry()
         """For tasks that have no retry policy of their own."""
         self.unsaved: dict[tuple[int, str], int] = {}

@@ -10,6 +10,7 @@ from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.dead_letters import stored
 from node.core.scheduling.executor import Executor
 from node.core.scheduling.leasing import Leasing
+from node.core.scheduling.pruning import summary_facts, surplus
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.results import Results, acknowledged
 from node.core.scheduling.run import OPEN, LiveRun
@@ -19,13 +20,14 @@ from node.core.scheduling.task import LiveTask, WorkKey, needs_of
 from node.spec.effective import Kind, bulk_kind, effective
 from sharding.ids import TaskId, of_one_batch
 from state import facts as model
-from state import merge
+from state import merge, pieces
 from state.entries import Batch
 from state.envelope import Writer
 from state.facts import Part, Wish
 from state.ledger import Change
 from state.merge import Request
 from state.replication.messages import Send
+from state.summaries import is_past
 
 MAX_HANDOVER = 256
 """Slots offered to one node at once."""
@@ -151,7 +153,7 @@ class Steward:
             return
         for work in self.results.settled(write_id):
             run = work.run
-            if run is None or run.phase != "wait":
+            if run is None or run.phase != "wait" or is_past(work.facts.summaries, run.name):
                 continue
             facts = work.facts.runs.get(run.name)
             plan = merge.plan_of(facts) if facts is not None else None
@@ -193,6 +195,7 @@ class Steward:
             self.results.flush_plans(self.table.flush_facts())
             ended, self.results.ended = self.results.ended, []
             for work in ended:  # the end is in the ledger now, so the next run can start from it
+                self._prune(work)
                 self._go_on(work)
             if not (ended or self._has_changes):
                 break
@@ -438,6 +441,12 @@ class Steward:
         return True
 
     # ---- beginning a run
+
+    def _prune(self, work: LiveTask) -> None:
+        """After a run, because this node has then caught up with the other replicas."""
+        table = self.table
+        if len(work.facts.runs) > 1 and table.protocol >= pieces.SINCE and (names := surplus(work, table.keep_runs)):
+            table.replicator.write(work.id.slot, summary_facts(work, names, table.writer), table.now)
 
     def _begin(self, work: LiveTask, request: Request) -> LiveRun:
         """Start a run, or take over a run that an earlier steward started."""

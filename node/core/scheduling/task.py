@@ -1,9 +1,10 @@
 """The tasks on which their steward still has to act: requests, schedule and current run of each."""
 
 import datetime as dt
+import functools
 import heapq
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from gossip.identity import NodeId
 from node.core.forecast.past_runs import PastRuns
@@ -15,11 +16,13 @@ from node.core.scheduling.speeds import Speeds
 from node.schema import TaskSpec
 from node.spec.effective import Effective, program_of
 from node.spec.schedule import instant_name, next_instant, start_delay
+from plugins import ordering
 from sharding.ids import TaskId
 from state import merge
 from state.entries import Batch, TaskFacts
 from state.facts import FIRST_RUN
 from state.merge import Desired, Request
+from state.summaries import is_past
 
 MAX_CATCH_UP = 1000
 """How many missed instants `catch_up = "all"` makes up for at most."""
@@ -162,6 +165,18 @@ class LiveTask:
         )
         return asked > self.desired.cancelled_at
 
+    @property
+    def replays(self) -> set[str]:
+        """The runs that replay dead letters."""
+        return {request.run for request in self.desired.requests if request.kind == "letters"}
+
+    def last_cursor(self, cursors: Iterable[object]) -> object:
+        """The highest of these cursors; without a field, the last one."""
+        found = [cursor for cursor in cursors if cursor is not None]
+        if found and self.effective.spec.incremental is not None:
+            return functools.reduce(ordering.highest, found)
+        return found[-1] if found else None
+
     def finished(self, run: str) -> bool:
         """Whether the run has ended, under any steward."""
         return run in self.over or self._recorded(run)
@@ -174,7 +189,7 @@ class LiveTask:
     def _recorded(self, run: str) -> bool:
         if run == FIRST_RUN and self.id.place in self.entry.done:
             return True
-        return self._state(run) in merge.TERMINAL
+        return self._state(run) in merge.TERMINAL or is_past(self.facts.summaries, run)
 
     def _state(self, run: str) -> str | None:
         """The state of the run in the ledger."""
@@ -281,6 +296,8 @@ class LiveTask:
         valid += [ms - delay if ms in asked else ms for ms in self._run_instants() if ms <= wall_ms]
         if 0 < self.seen_ms <= wall_ms + SKEW_MS:
             valid.append(self.seen_ms)
+        else:
+            valid += [min(summary.due_ms, wall_ms) - delay for summary in self.facts.summaries]
         return max(valid, default=wall_ms)
 
     def collect_due(self, wall_ms: int, grace_ms: int = 60_000) -> None:

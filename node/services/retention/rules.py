@@ -1,10 +1,12 @@
 """How long the things of a tenant or a task are kept."""
 
 from collections.abc import Mapping
+from typing import Annotated
 
 import msgspec
 
 from node.config.setting import Setting
+from node.core.scheduling.state import KEEP_RUNS
 from node.schema import Seconds
 
 SHORTEST = 3600.0
@@ -12,12 +14,13 @@ SHORTEST = 3600.0
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What is absent is kept. `tasks` counts from their end, `records` from the time in their `field`.
+    """What is absent is kept. `tasks` and `runs` count from their end, `records` from the time in their `field`.
 
     `plan`: only report what the rule would delete.
     """
 
     tasks: Seconds | None = None
+    runs: Seconds | None = None
     dead_letters: Seconds | None = None
     records: Seconds | None = None
     field: str = ""
@@ -27,7 +30,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 def _check(rule: Rule) -> None:
     if (rule.records is None) == bool(rule.field):
         raise ValueError('needs both records and field, such as {records = "90d", field = "created_at"}')
-    if 0 in (rule.tasks, rule.dead_letters, rule.records):
+    if 0 in (rule.tasks, rule.runs, rule.dead_letters, rule.records):
         raise ValueError("0 would delete everything at once; to keep something for ever, leave it out")
     if rule.records is not None and rule.records < SHORTEST:
         raise ValueError(
@@ -37,6 +40,12 @@ def _check(rule: Rule) -> None:
 
 RULES: Setting[Rule | None] = Setting(
     "retention.*", Rule, None, "How long the things of TENANT or of TENANT:TASK are kept.", check=_check
+)
+RUNS = Setting(
+    "tasks.keep_runs",
+    Annotated[int, msgspec.Meta(ge=10, le=5000)],
+    KEEP_RUNS,
+    "How many runs of each task are listed. Of older runs only the sums stay.",
 )
 
 

@@ -7,7 +7,7 @@ from structlog import get_logger
 
 from node.service import Host, Metric, Service
 from node.services.retention import routes
-from node.services.retention.rules import RULES
+from node.services.retention.rules import RULES, RUNS
 from node.services.retention.sweep import Order, Sweeps
 from state.storage.archive import Rotten
 
@@ -19,13 +19,17 @@ EVERY = 3600.0
 
 class Retention(Service):
     routes = routes.ROUTES
-    settings = (RULES,)
+    settings = (RULES, RUNS)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         self._sweeps = Sweeps(host)
         self.parts, self.calls = (self._sweeps,), self._sweeps.operations
         self._failed = False
+        host.settings.listen(RUNS.key, self._keep_runs)
+
+    def _keep_runs(self) -> None:
+        self.host.core.table.keep_runs = self.host.settings.get(RUNS)
 
     async def run(self) -> None:
         core = self.host.core

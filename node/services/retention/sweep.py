@@ -15,6 +15,7 @@ from gossip.identity import NodeId
 from node.clock import wall_ms
 from node.core import user_facts
 from node.core.counts import batch_end
+from node.core.scheduling import pruning
 from node.core.task_view import TaskReader, instant
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer, Routes
@@ -27,6 +28,7 @@ from plugins.erasure import Erasure
 from sharding.ids import TaskId
 from sharding.slots import slot_in
 from state import facts as model
+from state import pieces
 from state.facts import Cleared, Letter
 from state.ledger import CHUNK_BYTES
 from state.portions import in_portions
@@ -57,7 +59,7 @@ class Sweeps:
         self._host, self._core, self._compactor = host, host.core, host.driver.compactor
         self._sinks = SinkErasures(host)
         self.operations = {"sweep": self._asked, "erase": self._sinks.here}
-        self.deleted = Counter(tasks=0, records=0, dead_letters=0)
+        self.deleted = Counter(tasks=0, runs=0, records=0, dead_letters=0)
 
     async def everywhere(self, order: Order) -> list[Deletion]:
         slots: dict[NodeId | None, list[int]] = {}
@@ -137,6 +139,20 @@ class Sweeps:
                 await self._letters(reader, erasure, _since(rule.dead_letters), done)
                 if erasure.field and any(sink["plugin"] != "discard" for sink in reader.effective.spec.sink):
                     await self._records(reader, erasure, done)
+        for reader in self._readers(first, plain=False) if rule.runs else ():
+            if len(reader.facts.runs) > 1:
+                await self._runs(reader.id, _since(rule.runs), done)
+
+    async def _runs(self, task: TaskId, since_ms: int, done: Deletion) -> None:
+        reader = TaskReader(self._core, task, wall_ms(), self._compactor.read(task.slot, task.batch))
+        names = pruning.ended_before(reader.work, since_ms)
+        if names and self._core.protocol < pieces.SINCE:
+            raise refuse(409, "protocol", "old runs stay until all nodes are upgraded")
+        if names and not done.plan:
+            facts = pruning.summary_facts(reader.work, names, self._core.writer)
+            self._compactor.unarchive(reader.id.slot, reader.id.batch)
+            await self._write(reader.id.slot, *facts)
+        done.runs += len(names)
 
     def _adds(self, first: TaskId) -> bool:
         """Whether its runs add to each other. After a deletion, its next submit would replace all their records."""
@@ -145,12 +161,12 @@ class Sweeps:
     async def _records(self, reader: TaskReader, erasure: Erasure, done: Deletion) -> None:
         if erasure.before and reader.desired.deleted:  # it may have moved to a mesh with other rules
             return
-        runs, running = len(reader.facts.runs), reader.state()[0] == "running"
+        runs, running = set(reader.facts.runs), reader.state()[0] == "running"
         if running or runs or reader.id.place in reader.entry.done:
             count, problem = await self._sinks.erase(
                 reader.work, msgspec.structs.replace(erasure, task=str(reader.id))
             )
-            if erasure.values and (running or runs != len(reader.facts.runs)):
+            if erasure.values and (running or reader.facts.runs.keys() - runs):
                 problem = (
                     problem
                     or "a run is under way; repeat the command when the task is paused or the run has ended"
@@ -160,13 +176,18 @@ class Sweeps:
     async def _letters(self, reader: TaskReader, erasure: Erasure, since_ms: int, done: Deletion) -> None:
         """Also those that are no longer listed, because they were replayed."""
         task, facts = reader.id, reader.facts
-        letters = (letter for run in facts.runs.values() for letter in run.letters.values())
+        letters = facts.letters().values()
         renames = bool(reader.effective.spec.transform or reader.effective.generation)
         ids = {one.id for one in letters if one.at_ms < since_ms or _holds(one, erasure, renames=renames)}
         ids -= facts.erased
         for some in () if done.plan else in_portions(sorted(ids), len, CHUNK_BYTES):
             key = model.key_of(
-                "x", task.batch, task.place, min(facts.runs), self._core.writer, uuid.uuid4().hex
+                "x",
+                task.batch,
+                task.place,
+                max(facts.runs, default=model.FIRST_RUN),
+                self._core.writer,
+                uuid.uuid4().hex,
             )
             self._compactor.unarchive(task.slot, task.batch)
             await self._write(task.slot, (task.batch, key, Cleared(some, erased=True)))
@@ -192,8 +213,8 @@ class Sweeps:
             )
         done.tasks = len(places)
 
-    async def _write(self, slot: int, fact: user_facts.FactOf) -> None:
-        if not await self._host.driver.write(slot, [fact]):
+    async def _write(self, slot: int, *facts: user_facts.FactOf) -> None:
+        if not await self._host.driver.write(slot, facts):
             raise refuse(507, "disk", "the node could not write its log")
 
 

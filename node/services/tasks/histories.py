@@ -22,7 +22,7 @@ from node.services.tasks.write import require_disks
 from node.spec.problems import InvalidSpec
 from sharding.ids import parse
 from state import facts as model
-from state import merge
+from state import merge, pieces
 from state.snapshot import Kept
 from state.storage.archive import packed, unpacked
 
@@ -112,6 +112,10 @@ class Histories:
         history, known = History(slot, batch, unpacked(arguments["facts"])), self._known(slot, batch)
         if known is not None and (known.count() or known.entry.count > 1 or not known.same_submit(history)):
             return "exists" if known.includes(history) else "differs"
+        if self._core.protocol < pieces.SINCE and any(fact.key[0] in "sz" for fact in history.ledger.facts()):
+            raise refuse(
+                409, "protocol", "older nodes of this mesh cannot read the task; upgrade all nodes first"
+            )
         if not arguments["plan"]:
             self._host.driver.compactor.unarchive(slot, batch)
             require_disks(await self._host.driver.write(slot, self._facts(history, known, arguments)), None)
@@ -119,6 +123,7 @@ class Histories:
 
     def _facts(self, history: History, deleted: History | None, arguments: dict[str, Any]) -> list[FactOf]:
         """`deleted`: what this mesh remembers of the task. The task comes back with the runs of both histories."""
+        history.for_every_writer()
         paused = [task.id.place for task in history.unfinished() if arguments["pause"] or task.desired.paused]
         there = (
             {fact.key for fact in deleted.ledger.facts() if fact.key[0] not in "rpq"} if deleted else set()

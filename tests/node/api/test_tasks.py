@@ -278,6 +278,7 @@ async def test_a_closer_look(client: Client, http: ClientSession, partial: Task)
     (run,) = await client.runs(task)
     assert (run.state, run.records.written, run.records.dead) == ("partial", 3, 1100)
     assert {shard.run for shard in await client.shards(task, run=run.id)} == {run.id}
+    assert await client.request("GET", f"/v1/tasks/{task}/shards", list[Any], query={"offset": 1000}) == []
     assert await client.shards(task, run="none") == []
     assert {error.code for error in await client.errors(task)} == {"malformed"}
     assert (await client.why(task)).reasons[0] == "it is over: partial"

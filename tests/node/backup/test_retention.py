@@ -141,3 +141,24 @@ async def test_a_node_applies_the_rules_by_itself_and_the_data_leaves_its_disk(
             assert [line.finding async for line in client.verify(deep=True) if line.finding] == []
     finally:
         await app.stop()
+
+
+def test_a_task_moves_and_returns_without_its_old_runs(collect: Terminal) -> None:
+    def run(rows: int, context: str) -> None:
+        collect.fill("aged", rows)
+        collect(f"submit task.json --wait --context {context}")
+
+    collect.submit("aged", 1)
+    run(2, "lab")
+    collect("move aged --to far")
+    run(3, "far")
+    collect("config set retention.default:aged {runs=0.001} --context far")
+    for flag, runs in (("--plan", 2), ("", 2), ("", 0)):
+        assert collect.json(f"retention --task aged {flag} --context far")[0]["runs"] == runs
+    collect("config unset retention.default:aged --context far")
+    collect("move aged --to lab --context far")
+    run(4, "lab")
+    assert len(collect.json("show aged --runs")) == 2
+    assert "2 succeeded; 2 records written" in collect("show aged")
+    collect("erase n 0 --task aged --yes")
+    assert collect.published("aged") == [1, 2, 3]

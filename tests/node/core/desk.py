@@ -189,6 +189,20 @@ class Desk:
         plans = tuple(ShardPlan(key=key, start=0, end=10, covers=covers.get(key)) for key in shards)
         self.end(job, "planned", plans=plans)
 
+    def next_run(
+        self, number: int, *, notes: dict[str, Any], fails: bool = False, written: int = 1, **fields: Any
+    ) -> None:
+        """A minute passes, and the run that is due collects the value `number` in one shard."""
+        self.step(60 - self.wall / 1000 % 60 + 1, pace=61)
+        covers = (number, number + 1) if self.one("plan").range else None
+        self.end(self.one("plan"), "planned", plans=(ShardPlan(key="0", covers=covers),), notes=notes)
+        if fails:
+            self.end(self.one("shard"), "failed", retryable=False)
+            return
+        self.end(self.one("shard"), written=written, high=number, **fields)
+        self.step()
+        self.end(self.one("publish"))
+
     def waiting(self, kind: str, task: str | None = None) -> list[Job]:
         return [job for key, job in self.jobs.items() if key.kind == kind and task in (None, key.task)]
 

@@ -1,0 +1,70 @@
+"""Decides which facts a summary replaces, and takes them out of the index.
+
+No node may delete the fact of another. So the steward writes a `Summary` of a task's old runs. Each replica then
+ignores their facts, and leaves them out when it compacts. Digests cover envelopes, so replicas stay comparable.
+
+Invariant: a fact goes only if a summary has taken it into account. A summary names the last run of each writer that it
+has seen. So the runs from the other side of a partition stay until a later summary includes them. If both sides wrote
+a summary, both count until a later one replaces them. The order in which facts arrive does not matter.
+"""
+
+from collections.abc import Iterable
+
+from state.entries import RunFacts, TaskFacts
+from state.envelope import Writer
+from state.facts import Summary
+
+EVERY_WRITER = "*"
+"""In `Summary.through` after an import, which gives facts another writer."""
+
+
+def by_schedule(run: str) -> bool:
+    """Whether the schedule has started the run with this id. Otherwise a user has."""
+    return "-" not in run or "-timed-" in run
+
+
+def is_past(summaries: Iterable[Summary], run: str) -> bool:
+    """Whether the run is over, and no longer listed."""
+    return any(run <= one.last if by_schedule(run) else run in one.requested for one in summaries)
+
+
+def replaced(summaries: Iterable[Summary], kind: str, run: str, writer: str) -> bool:
+    """Whether the fact with these parts in its key is not needed. The key of a summary has its name as `run`."""
+    if kind == "s":
+        number, _, first_writer = run.partition("-")
+        return any(int(number) <= one.replaces.get(first_writer, 0) for one in summaries)
+    return any(
+        run <= max(one.through.get(writer, ""), one.through.get(EVERY_WRITER, ""))
+        and is_past([one], run)
+        and run not in one.unfinished
+        and not (kind in "lx" and run in one.with_letters)
+        for one in summaries
+    )
+
+
+def add(task: TaskFacts, summary: Summary) -> None:
+    """Adds a summary that no other replaces, and forgets what it replaces."""
+    known = {one.name: one for one in sorted((*task.summaries, summary), key=_imported)}
+    task.summaries = tuple(known[name] for name in sorted(known) if not replaced([summary], "s", name, ""))
+    letters = dict(task.old_letters)
+    for name, run in list(task.runs.items()):
+        for writer in [writer for writer in run.writers if replaced([summary], "r", name, writer)]:
+            letters[name, writer] = {letter: run.letters[letter] for letter in run.writers[writer]}
+            _forget(run, writer)
+        if not run.writers:
+            del task.runs[name]
+    task.old_letters = {
+        at: some for at, some in letters.items() if some and not replaced([summary], "l", *at)
+    }
+    gone = set[str]().union(*letters.values()) - {letter for _, letter in task.letters()}
+    task.erased = (task.erased - gone).union(*(one.erased for one in task.summaries))
+
+
+def _imported(summary: Summary) -> str:
+    return summary.through.get(EVERY_WRITER, "")
+
+
+def _forget(run: RunFacts, writer: Writer) -> None:
+    for by_writer in (run.facts, run.plans, run.live, run.writers):
+        by_writer.pop(writer, None)
+    run.letters = {letter: run.letters[letter] for ids in run.writers.values() for letter in ids}
