@@ -33,6 +33,8 @@ AT_ONCE = 64
 """Slots compacted in one round; the loop takes turns between them."""
 LARGE_ROW = 64 << 10
 """Bytes from which an archived batch stays decoded for a while."""
+LARGEST_ROW = 7 << 20
+"""Bytes. A row goes to another replica in one message, so a larger batch stays in the snapshot."""
 EXPIRE_EVERY = 600.0
 UNKNOWN_SECONDS = 600.0
 """How long facts of an unknown batch are kept. The part that names its tasks may still be on its way."""
@@ -177,7 +179,11 @@ class Compactor:
         kept = [name for name in ended if name not in gone]
         facts_of = self.core.replicator.compact(slot, kept, [*gone, *self._forgotten(slot)])
         for name, facts in facts_of.items():
-            self.batches.put(slot, _row(name, ended[name], *owners[name], facts))
+            row = _row(name, ended[name], *owners[name], facts)
+            if len(row.data) <= LARGEST_ROW:
+                self.batches.put(slot, row)
+            else:
+                ledger.unarchive(facts)
         self.stage(slot, ledger)
         self.compactions += 1
 

@@ -445,7 +445,11 @@ class Steward:
     def _prune(self, work: LiveTask) -> None:
         """After a run, because this node has then caught up with the other replicas."""
         table = self.table
-        if len(work.facts.runs) > 1 and table.protocol >= pieces.SINCE and (names := surplus(work, table.keep_runs)):
+        if (
+            len(work.facts.runs) > 1
+            and table.protocol >= pieces.SINCE
+            and (names := surplus(work, table.keep_runs))
+        ):
             table.replicator.write(work.id.slot, summary_facts(work, names, table.writer), table.now)
 
     def _begin(self, work: LiveTask, request: Request) -> LiveRun:

@@ -133,3 +133,19 @@ def test_a_scheduled_task_without_a_steward_says_so_first(steward: str | None) -
     found = why({"task": task, "nodes": [], "errors": [], "running": []}).reasons
     assert found[0] == (NO_STEWARD if steward is None else f"it runs next at {task['next_run_at']}")
     assert found[-1] == f"it runs next at {task['next_run_at']}"
+
+
+@pytest.mark.parametrize("limit", ["LARGE_ROW", "LARGEST_ROW"])
+async def test_a_large_batch_is_read_after_a_compaction(
+    desk: Desk, compactor: Compactor, limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """From the archive, unless its row would not fit into a message."""
+    monkeypatch.setattr(f"node.runtime.compaction.{limit}", 1)
+    (task,) = desk.submit(spec("many"))
+    desk.wish(task, "cancel")
+    desk.step(20, pace=20)
+    slot, batch, _ = desk.reader(task).id
+    compactor.compact(slot)
+    assert (compactor.find(slot, batch) is None) == (limit == "LARGEST_ROW")
+    assert compactor.read(slot, batch) is compactor.read(slot, batch)
+    assert task in await ids(desk, compactor, state=["cancelled"])
