@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from node.spec.check import Checked
 
 SINCE = 2
-"""The protocol from which replicas answer for each member."""
+"""The protocol from which replicas answer for each member, and say whether they have stored a task."""
 MOST = 64
 """Members of a group. Their answers must fit into one message."""
 _MEMBER_KEY = re.compile(r"(group-[0-9a-f]{32})-([0-9]{1,2})")

@@ -103,6 +103,7 @@ class TaskRouter:
         return {
             "submit": submits.submit,
             "submitted": submits.submitted,
+            "stored": submits.stored,
             "control": controls.control,
             "belongs": reads.belongs,
             "task": reads.task,

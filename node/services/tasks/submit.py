@@ -10,6 +10,7 @@ from node.core.task_view import TaskReader
 from node.core.user_facts import FactOf, Origin, Submission
 from node.problems import Refused, refuse
 from node.schema import TERMINAL, ProblemItem, TaskSpec
+from node.services.tasks.group_commit import SINCE
 from node.services.tasks.read import TaskReads, plain
 from node.services.tasks.write import TaskWrites, require_disks, run_name
 from node.spec.difference import differences
@@ -51,12 +52,8 @@ class Submits:
             entry = ledger.batches.get(submission.batch)
             if entry is not None and entry.content != submission.content:
                 raise _outrun(submission)
-        tasks = [
-            plain(self._reader(slot, submission.batch, place).task())
-            for submission in submissions
-            if len(submission.ids) == 1 or arguments.get("each")
-            for place in range(len(submission.ids))
-        ]
+        told = [one for one in submissions if len(one.ids) == 1 or arguments.get("each")]
+        tasks = [plain(self.reads.known(task).task()) for one in told for task in one.ids]
         return {"created": created or bool(new), "level": level, "tasks": tasks}
 
     async def submitted(self, arguments: dict[str, Any]) -> Any:
@@ -64,19 +61,34 @@ class Submits:
         reader = self.reads.known(arguments["id"])
         if reader.raw != arguments["spec"]:
             raise _key_reused()
-        level = self._disks(reader.id.slot, arguments["durability"])
-        return {"created": False, "level": level, "tasks": [plain(reader.task())]}
+        task = plain(reader.task())
+        level = await self._disks(reader.id.slot, [arguments["id"]], arguments["durability"])
+        return {"created": False, "level": level, "tasks": [task]}
+
+    async def stored(self, arguments: dict[str, Any]) -> bool:
+        """Answers when this disk has the tasks. Raises Refused if one of them is unknown, or the disk refuses."""
+        for task in arguments["ids"]:
+            self.reads.known(task)
+        await self.writes.write(arguments["slot"], [])  # it is durable only after all earlier writes
+        return True
 
     async def _write(self, submissions: list[Submission], facts: list[FactOf], durability: int | None) -> int:
         """The number of disks that have the tasks. Without facts they were there already."""
         slot = submissions[0].slot
         if facts:
             return await self.writes.write(slot, facts, durability=durability)
-        level = self._disks(slot, durability)
-        return 1 if submissions[0].name else level
+        if submissions[0].name and durability is None:
+            durability = 1
+        return await self._disks(slot, [submission.ids[-1] for submission in submissions], durability)
 
-    def _disks(self, slot: int, durability: int | None) -> int:
-        return min(2, require_disks(1 + len(self.core.replicator.peers(slot)), durability))
+    async def _disks(self, slot: int, ids: list[str], durability: int | None) -> int:
+        """The number of disks that have these known tasks. Their first request may still wait for its disks."""
+        await self.writes.write(slot, [])
+        peers = [] if durability == 1 else self.core.replicator.peers(slot)
+        if any(self.core.protocol_of(peer) < SINCE for peer in peers):
+            return 2  # such a replica cannot be asked
+        answers = await self.writes.driver.rpc.call_all(peers, "stored", {"slot": slot, "ids": ids})
+        return require_disks(1 + any(answers.values()), durability)
 
     def _facts_of(self, submission: Submission, arguments: dict[str, Any]) -> list[FactOf]:
         """The facts that create the tasks."""
@@ -104,8 +116,8 @@ class Submits:
             if taken and entry.tenant == tenant and not self._reader(slot, batch).desired.deleted:
                 raise name_taken(name, several=bool(several))
 
-    def _reader(self, slot: int, batch: str, place: int = 0) -> TaskReader:
-        return TaskReader(self.core, TaskId(slot, batch, place), wall_ms())
+    def _reader(self, slot: int, batch: str) -> TaskReader:
+        return TaskReader(self.core, TaskId(slot, batch, 0), wall_ms())
 
     def _again(
         self, ledger: Ledger, entry: Batch, submission: Submission, arguments: dict[str, Any]

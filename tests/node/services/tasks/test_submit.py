@@ -20,6 +20,7 @@ from node.services.tasks.write import TaskWrites
 from state.facts import Wish
 from tests.node.core.desk import Desk, member, run_all, settle, spec
 from tests.node.host import host_of
+from tests.node.wire import Wire
 
 MINE, OTHER = spec(), spec(priority=7)
 
@@ -29,6 +30,7 @@ class Replica:
         writes = TaskWrites(host.driver, host.health.check_intake)
         self.reads = TaskReads(host.core, host.driver.compactor)
         self.submits, self.controls = Submits(self.reads, writes), Controls(self.reads, writes, host.registry)
+        host.rpc.serve({"stored": self.submits.stored})
 
 
 class Pair:
@@ -71,10 +73,10 @@ async def pair(folder: Path, *, connected: bool) -> AsyncIterator[Pair]:
     settle(*desks)
     run_all(desks, 3.0)
     async with AsyncExitStack() as stack:
-        hosts = []
+        hosts, wire = [], Wire()
         for desk in desks:
             wait = (lambda: settle(*desks)) if connected else desk.step
-            hosts.append(await stack.enter_async_context(host_of(desk, folder, wait=wait)))
+            hosts.append(await stack.enter_async_context(host_of(desk, folder, wire, wait=wait)))
         yield Pair(desks, hosts)
 
 
@@ -169,3 +171,18 @@ async def test_nor_does_the_repetition_of_a_request_that_brought_it_back_before(
         with pytest.raises(Refused, match="deleted since"):
             await both.submit(0, MINE, "weather", key="second")
         assert (await both.submit(0, MINE, "weather", key="third"))["created"]
+
+
+async def test_a_repeated_request_counts_only_disks_that_have_the_task(tmp_path: Path) -> None:
+    async with pair(tmp_path, connected=False) as both:
+        both.desks[0].durable = False
+        for _ in range(2):
+            with pytest.raises(Refused, match="could not write its log"):
+                await both.submit(0, MINE, None)
+        both.desks[0].durable = True
+        both.desks[0].synced()
+        assert (await both.submit(0, MINE, None))["level"] == 1
+        settle(*both.desks)
+        async with asyncio.timeout(60):  # a replica that is slow to answer does not count
+            while (await both.submit(0, MINE, None))["level"] < 2:
+                pass
