@@ -1,6 +1,5 @@
 """The Python examples of docs/developing.md work in a node."""
 
-import textwrap
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
@@ -21,14 +20,13 @@ from tests.reference import ROOT
 async def test_the_metric_and_the_check(tmp_path: Path) -> None:
     metric, check = blocks(ROOT / "docs" / "developing.md", "python")
     names: dict[str, Any] = {**vars(service), "Sequence": Sequence, "refuse": refuse, "count": 7}
-    exec(f"{check}\n    def metrics(self):\n{textwrap.indent(metric, ' ' * 8)}", names)
-    with closing(RunningNode(tmp_path, services=(*SERVICES, names["SmallSubmits"]))) as node:
+    exec(f"def found():\n    {metric}\n{check}\n    async def metrics(self):\n        return found()", names)
+    with closing(RunningNode(tmp_path, services=(*SERVICES, names["SmallTasks"]))) as node:
         node.run(ready(node.app))
         async with Client([node.url]) as client:
-            with pytest.raises(ProblemError, match="1000 tasks at once"):
-                await client.submit_batch(
-                    b'{"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}\n' * 1001
-                )
+            source = {"plugin": "http", "url": "https://example.org/" + "long" * 250}
+            with pytest.raises(ProblemError, match="may have 1000 bytes"):
+                await client.submit({"source": source, "sink": {"plugin": "discard"}})
         assert "collect_open_files 7" in _metrics(node)
 
 
