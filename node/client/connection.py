@@ -2,13 +2,16 @@
 
 The client knows the nodes that it was given and those that /v1/cluster lists. If a node does not answer, or
 reports that it cannot serve the request now, the client asks the next one. A change carries the same
-Idempotency-Key in every attempt, so it happens only once.
+Idempotency-Key in every attempt, so it happens only once. A client that knows several nodes repeats a change until
+its timeout, so that the change outlasts a restart of all of them.
 """
 
 import asyncio
 import errno
 import io
+import itertools
 import ssl
+import time
 import uuid
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
@@ -38,9 +41,9 @@ SILENCE = 40.0
 LONG_SILENCE = 130.0
 """Seconds without a line in a long answer. A node that does not answer another node is reported after 60 s."""
 ROUNDS = 3
-"""How often all known nodes are tried before a request fails."""
+"""How often all known nodes are tried, at least, before a request fails."""
 PAUSE = 0.2
-"""Seconds between two rounds; doubled each time."""
+"""Seconds between two rounds; doubled three times."""
 NEXT_NODE = frozenset({502, 503, 504, 507})
 """Status codes after which another node may succeed."""
 FULL = 507
@@ -103,6 +106,7 @@ class Connection:
         self._found_at = () if token else tuple(self._urls)
         """Where to look for the token. It changes with the key of the mesh."""
         self._timeout = aiohttp.ClientTimeout(total=timeout, sock_connect=min(CONNECT_TIMEOUT, timeout))
+        self._patience = min(timeout, TIMEOUT)
         self._tls = tls
         self._session: aiohttp.ClientSession | None = None
         self.answered_by: str | None = None
@@ -159,9 +163,9 @@ class Connection:
     async def _ask(self, method: str, path: str, headers: dict[str, str], body: bytes | None) -> bytes:
         failure: ProblemError | None = None
         reason = ""
-        for turn in range(ROUNDS):
-            if turn:
-                await asyncio.sleep(PAUSE * 2 ** (turn - 1))
+        end = time.monotonic() + (self._patience if method != "GET" and len(self._urls) > 1 else 0.0)
+        for rounds in itertools.count(1):
+            full = 0
             for url in self.urls:
                 try:
                     answer = await self._send(method, url + path, headers, body)
@@ -172,11 +176,13 @@ class Connection:
                         self._prefer(url)
                         raise
                     failure = error
+                    full += error.problem.status == FULL
                 else:
                     self._prefer(url)
                     return answer
-            if failure is not None and failure.problem.status == FULL:
+            if full == len(self._urls) or (pause := pause_after(rounds, end - time.monotonic())) is None:
                 break
+            await asyncio.sleep(pause)
         raise failure or Unreachable(self._urls, reason)
 
     async def _send(self, method: str, url: str, headers: dict[str, str], body: bytes | None) -> bytes:
@@ -307,6 +313,12 @@ class Connection:
                     if frame is None
                     else Event(id=frame.id, kind=frame.kind, data=decode_answer(frame.data, dict[str, Any]))
                 )
+
+
+def pause_after(rounds: int, left: float) -> float | None:
+    """Seconds until all nodes are asked again, or None to give up. `left`: seconds that the request may still take."""
+    pause = PAUSE * (1 << min(rounds - 1, 3))
+    return pause if rounds < ROUNDS or pause < left else None
 
 
 def _local_token(urls: Sequence[str]) -> str | None:

@@ -1,14 +1,15 @@
 """`make sim-day`: how many submits a mesh of three answers in a simulated day of faults. Exit 1 below 99.99 %.
 
-The cores, their gossip and their replication are real. The client is a model of `node.client.connection`: it reaches
-all nodes, and asks one after the other with the same key. An answer is the word of a node that the task is on disk.
+The cores, their gossip and their replication are real. The client is a model of `node.client.connection` with its
+pauses: it reaches all nodes, and asks one after the other with the same key. No request is left out of the count.
 """
 
 import sys
-from collections import Counter
+from functools import partial
+from typing import NamedTuple
 
 from gossip.config import SwimConfig
-from node.client.connection import PAUSE, ROUNDS, TIMEOUT
+from node.client.connection import ROUNDS, TIMEOUT, pause_after
 from node.core.user_facts import group
 from sharding.slots import LOCAL
 from tests.sim import faults
@@ -19,8 +20,11 @@ from tests.sim.workload import FIRST, Submitted, Workload
 from tests.sim.world import World
 
 SECONDS = 600
-"""Of one seed. Each begins with a new mesh."""
+"""Of one seed. Each begins with a new mesh, and has one of the long faults."""
 REQUEST_EVERY, FAULT_EVERY = 4.0, 60.0
+LONG = 120.0
+LOOK = 0.05
+"""Seconds between two looks for an answer."""
 
 
 class Direct(Workload):
@@ -29,57 +33,116 @@ class Direct(Workload):
         return node
 
 
+class Outcome(NamedTuple):
+    """`found`: the seed, the time, and the state of the nodes when the request began."""
+
+    answered: bool
+    seconds: float
+    rounds: int
+    found: str
+
+
 class Request:
     def __init__(self, world: World, key: str) -> None:
-        self._world, self._key = world, key
+        self._world, self._key, self._began = world, key, world.clock.now
         raw = spec(1, sharded=False, secret=False, name=key)
         (self._group,) = group([raw], tenant=FIRST, key=key, region=LOCAL, slots=world.slots)
-        self.task = Submitted(self._group.ids[0], self._group.slot, self._group.batch, 0, raw, FIRST)
-        world.workload.owners[self.task.id] = FIRST
-        self.all_down = not any(node.up for node in world.members)
+        self._task = Submitted(self._group.ids[0], self._group.slot, self._group.batch, 0, raw, FIRST)
+        world.workload.owners[self._task.id] = FIRST
+        self._found = f"seed {world.seed} at {self._began:.0f} s: {', '.join(map(_state, world.members))}"
         self._nodes = world.rng.sample(world.members, len(world.members))
+        self._rounds = 0
+        self.outcome: Outcome | None = None
         self._ask(0)
 
-    def _ask(self, attempt: int) -> None:
-        turn, place = divmod(attempt, len(self._nodes))
-        if self.task.acked or turn == ROUNDS:
-            return
+    def _ask(self, place: int) -> None:
+        clock = self._world.clock
+        self._rounds += place == 0
+        if place < len(self._nodes):
+            self._wait(place, self._nodes[place].life, clock.now + TIMEOUT, sent=False)
+        elif (pause := pause_after(self._rounds, self._began + TIMEOUT - clock.now)) is not None:
+            clock.after(pause, partial(self._ask, 0))
+        else:
+            self._end(answered=False)
+
+    def _wait(self, place: int, life: int, until: float, *, sent: bool) -> None:
+        """A frozen node reads the request when it thaws. The connection to a node breaks when it dies."""
         world, node = self._world, self._nodes[place]
-        if node.able and world.workload.entry(node, self.task):
-            self.task.acked = 1  # an earlier attempt has arrived
-        elif node.able:
-            world.workload._send(self._group, self._key, [self.task], node)
-        waited = TIMEOUT if node.able or (node.up and node.frozen) else 0.0
-        pause = PAUSE * 2**turn if node is self._nodes[-1] else 0.0
-        world.clock.after(waited + pause, lambda: self._ask(attempt + 1))
+        takes = not sent and _state(node) == "up"
+        refuses = not sent and _state(node) not in ("up", "frozen")
+        if self._task.acked or (takes and world.workload.entry(node, self._task)):
+            self._end(answered=True)
+        elif refuses or node.life != life or world.clock.now >= until:
+            self._ask(place + 1)
+        else:
+            if takes:
+                world.workload._send(self._group, self._key, [self._task], node)
+            world.clock.after(LOOK, partial(self._wait, place, life, until, sent=sent or takes))
+
+    def _end(self, *, answered: bool) -> None:
+        self.outcome = Outcome(answered, self._world.clock.now - self._began, self._rounds, self._found)
 
 
-def play(seed: int) -> Counter[str]:
+def _state(node: SimNode) -> str:
+    if not node.up or node.left:
+        return "down"
+    return "frozen" if node.frozen else "disk full" if node.stalled else "up"
+
+
+def rolling_restart(world: World) -> None:
+    def restart(node: SimNode) -> None:
+        if _state(node) == "up":
+            world.troubles.restart(node, 10.0)
+
+    for turn, node in enumerate(world.members):
+        world.clock.after(20.0 * turn, partial(restart, node))
+
+
+def lost_node(world: World) -> None:
+    """It comes back with an empty disk."""
+    node = world.rng.choice(world.members)
+    if node.up:
+        world.troubles._down(node, LONG)
+        world.troubles.lost(node.disk.wipe())
+
+
+def long_cut(world: World) -> None:
+    """The end of a short cut heals it too."""
+    world.troubles.isolate(LONG)
+
+
+def play(seed: int) -> tuple[int, list[Outcome]]:
+    """The number of short faults, and what became of each request."""
     world = World(seed, nodes=3, seconds=SECONDS, faults=(), gossip=SwimConfig.lan(), counted=False)
     world.workload, world.troubles.enabled = Direct(world), list(faults.ACTIONS)
     world._begin()
     for _ in range(int(SECONDS / FAULT_EVERY)):
         world.clock.after(world.rng.uniform(0, SECONDS), world.troubles.strike)
+    long_fault = (rolling_restart, lost_node, long_cut)[seed % 3]
+    world.clock.after(world.rng.uniform(0, SECONDS - LONG), partial(long_fault, world))
     requests = []
     for number in range(int(SECONDS / REQUEST_EVERY)):
         requests.append(Request(world, f"request-{number}"))
         world.clock.run_for(REQUEST_EVERY)
-    world.clock.run_for(2 * TIMEOUT)
-    found = Counter(
-        "answered" if one.task.acked else "all down" if one.all_down else "refused" for one in requests
-    )
-    return found + Counter(faults=sum(world.hits[name] for name in faults.ACTIONS))
+    while len(outcomes := [one.outcome for one in requests if one.outcome]) < len(requests):
+        world.clock.run_for(1.0)
+    return sum(world.hits[name] for name in faults.ACTIONS), outcomes
 
 
 def main(hours: int) -> int:
     with cheap_processes().Pool(initializer=tune, maxtasksperchild=10) as pool:
-        found = sum(pool.imap_unordered(play, range(1, hours * 3600 // SECONDS + 1)), Counter[str]())
-    asked = found["answered"] + found["refused"] + found["all down"]
-    print(
-        f"{found['faults']:,} faults; {found['answered']:,} of {asked:,} answered: {found['answered'] / asked:.3%}"
-    )
-    print(f"{found['all down']} of the others came while all three nodes were down")
-    return int(found["answered"] < 0.9999 * asked)
+        played = pool.map(play, range(1, hours * 3600 // SECONDS + 1), chunksize=1)
+    outcomes = [one for _, some in played for one in some]
+    for one in outcomes:
+        if one.rounds > ROUNDS or not one.answered:
+            print(f"{one.found}; {'answered' if one.answered else 'GIVEN UP'} after {one.seconds:.1f} s")
+    times = [one.seconds for one in outcomes if one.answered]
+    print(f"{sum(count for count, _ in played):,} short faults and {len(played)} long ones")
+    for limit in (1, 5, 10):
+        print(f"within {limit} s: {sum(time <= limit for time in times) / len(outcomes):.3%}")
+    share = len(times) / len(outcomes)
+    print(f"{len(times):,} of {len(outcomes):,} answered: {share:.3%}; the slowest after {max(times):.1f} s")
+    return int(share < 0.9999)
 
 
 if __name__ == "__main__":

@@ -152,12 +152,14 @@ class Faults:
     def leave(self, lasts: float) -> bool:
         if not all(node.able for node in self.world.members):
             return False
-        node = self.rng.choice(self.world.members)
+        self.restart(self.rng.choice(self.world.members), lasts)
+        return True
+
+    def restart(self, node: SimNode, lasts: float) -> None:
         node.leave()
         life = node.life
         self._after(1.5, lambda: node.crash() if node.up and node.life == life else None)
         self._after(1.6 + lasts, lambda: self._revive(node))
-        return True
 
     def weight(self, lasts: float) -> None:
         node = self.rng.choice(self.world.members)

@@ -149,6 +149,26 @@ async def test_a_refusal_for_now_is_tried_at_another_node_and_an_error_is_not(no
             await client.submit(GOOD)
 
 
+@pytest.mark.parametrize("status", [503, 507])
+async def test_a_change_waits_until_one_of_several_nodes_is_back(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, status: int
+) -> None:
+    node, pause_after = nodes[0], connection.pause_after
+    node.intake.refusal = refuse(status, "not-now", "not now")
+
+    def recover(rounds: int, left: float) -> float | None:
+        if rounds > connection.ROUNDS:
+            node.intake.refusal = None
+        return pause_after(rounds, left)
+
+    monkeypatch.setattr(connection, "pause_after", recover)
+    async with Client([dead_url(), node.url]) as client:
+        assert (await client.submit(GOOD)).id
+    async with Client([dead_url(), dead_url()], timeout=0.1) as client:
+        with pytest.raises(Unreachable):
+            await client.submit(GOOD)
+
+
 async def test_all_attempts_have_one_key() -> None:
     seen: list[str] = []
 
