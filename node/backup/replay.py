@@ -8,16 +8,22 @@ import msgspec
 from node.backup import objects
 from node.backup.objects import Object, Unreadable
 from node.backup.stores import Store
+from node.clock import wall_ms
+from node.core import user_facts
 from node.core.history import History
 from node.spec.effective import decode_spec
 from sharding.ids import TaskId, batch_name
 from sharding.slots import slot_in, slot_of, task_digest
 from state import facts as model
+from state import merge
+from state.envelope import Writer
 from state.facts import Part, Wish
 from state.snapshot import Kept, batch_of
 
 READERS = 16
 """Objects that are fetched at once."""
+RESTORER = Writer("restore.1")
+"""The mesh that takes a history writes it under its own name."""
 
 
 class Replay:
@@ -34,10 +40,12 @@ class Replay:
         self.shared: dict[str, tuple[int, bytes]] = {}
         self.problems: list[str] = []
         self._peers: set[tuple[str, str | None]] = set()
+        self._mesh = ""
         self._seen: dict[tuple[int, str], int] = {}
 
     def read_mesh(self, mesh: str) -> None:
         """Read the last two days up to the time: the copies of the later day may be unfinished. Raises OSError."""
+        self._mesh = mesh
         days = [day for day in days_of(self._store, mesh) if day <= objects.day_of(self.at_ms)][-2:]
         listed = {name for day in days for name in self._store.names(f"{mesh}/{day}")}
         lengths, latest = _lengths(listed), f"{mesh}/{objects.time_of(self.at_ms)}~"
@@ -53,6 +61,12 @@ class Replay:
         for node, last in sorted(self.last.items()):
             if last.uncopied:
                 self.problems.append(f"node {node} had not yet copied {last.uncopied} of its slots")
+
+    def until(self, at_ms: int) -> "Replay":
+        """The same backup at another time. Raises OSError."""
+        other = Replay(self._store, self._identities, at_ms)
+        other.read_mesh(self._mesh)
+        return other
 
     def _read_series(self, series: str, length: int, listed: set[str]) -> bool:
         """Returns whether the series reaches the time."""
@@ -113,6 +127,14 @@ class Replay:
             if history.count():
                 yield history
 
+    def generations(self, first: TaskId) -> dict[int, int]:
+        """Place -> generation of the tasks of a batch, also of deleted ones."""
+        try:
+            history = History(first.slot, first.batch, self.batches[first.slot, first.batch].values())
+        except (KeyError, ValueError):
+            return {}
+        return {place: merge.desired(task.wishes).generation for place, task in history.entry.tasks.items()}
+
     def _last_life(self, slot: int, facts: dict[str, Kept]) -> Iterable[Kept]:
         """A mesh forgets a deleted task. If its name was used again after that, the facts from before do not count."""
         wishes = (model.decode(key, fact.value) for key, fact in facts.items() if key[0] == "w")
@@ -132,6 +154,30 @@ def _lengths(names: Iterable[str]) -> dict[str, int]:
     """Series -> the largest number among these names."""
     found = filter(None, map(objects.NAME.fullmatch, sorted(names)))
     return {match["series"]: int(match["number"]) for match in found}
+
+
+def overtaken(history: History, latest: Replay) -> dict[int, int]:
+    """Place -> how often the task began anew after its history ends. Sinks refuse the runs of an older generation."""
+    return {
+        place: behind
+        for place, generation in latest.generations(history.id).items()
+        if generation and (behind := generation - history.task(place).desired.generation) > 0
+    }
+
+
+def begin_anew(history: History, behind: dict[int, int]) -> None:
+    """Give overtaken tasks a newer generation than their sinks know.
+
+    Their schedules start now: a sink would take a missed run for the run of that instant which it has already.
+    """
+    for place, generations in behind.items():
+        spec = msgspec.json.encode(history.task(place).effective.current, order="deterministic")
+        _, key, wish = user_facts.wish(
+            history.ledger, history.id.batch, [place], "replace",
+            writer=RESTORER, key=f"anew-{place}-{generations}", now_ms=wall_ms(),
+            arguments={"spec": spec, "generation": generations + 1, "rescheduled": True},
+        )  # fmt: skip
+        history.ledger.unarchive([Kept(key, model.encode(wish))])
 
 
 def renamed(history: History, name: str) -> History:

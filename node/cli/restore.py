@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import msgspec
 
@@ -24,16 +24,21 @@ if TYPE_CHECKING:
     from node.client.client import Client
 
 DIFFERS = "the mesh has or had another task of this name; --prefix restores it under a new name"
+OVERTAKEN = (
+    "some tasks began anew after that time, so their sinks refuse the older state. Add `--sinks current` to let them "
+    "collect everything again and replace their records, or `--sinks restored` if the sinks are as they were then"
+)
 
 
 class Found(NamedTuple):
-    """A task of the backup, or the `tasks` of one bulk submit."""
+    """A task of the backup, or the `tasks` of one bulk submit. `anew`: it must begin anew to replace its sink."""
 
     label: str
     tasks: int
     unfinished: int
     secrets: set[str]
     history: TaskHistory
+    anew: bool
 
 
 def restore(
@@ -46,6 +51,7 @@ def restore(
     tenant: str | None = None,
     prefix: str = "",
     mesh: str | None = None,
+    sinks: Literal["current", "restored"] | None = None,
     settings: Flag = False,
     resume: Flag = False,
     plan: Flag = False,
@@ -67,6 +73,8 @@ def restore(
         tenant: Only the tasks of this tenant.
         prefix: Put this before each name, to get copies. Leaves out tasks without a name.
         mesh: The mesh whose backup to read, if there are several.
+        sinks: Needed if a task began anew after --at. With "current" it collects everything again, and replaces the
+            records in its sink. With "restored" it keeps its cursor, and you put its sink back to that time.
         settings: Also restore the settings, tenants and access tokens.
         resume: Let unfinished tasks continue at once. Otherwise they are paused.
         plan: Only say what would be done.
@@ -74,13 +82,16 @@ def restore(
     """
     call(endpoint, lambda client: client.secrets())  # a wrong URL or token shows before the long read
     replay = _read(backup, mesh, _identities(identity), _time(at))
-    found = list(_chosen(replay, task, tenant, prefix))
+    latest = _latest(replay, backup) if at and not prefix and sinks != "restored" else None
+    found = list(_chosen(replay, latest, task, tenant, prefix))
     planned = call(endpoint, lambda client: _send(client, found, plan=True))
     new = [one for one, answer in zip(found, planned, strict=True) if answer.result == "imported"]
     _tell(replay, found, planned, endpoint, resume=resume, settings=settings)
     wrong = _problems(replay.problems + _refusals(found, planned))
     if not found and not settings:
         raise Failure("the backup has no such tasks at that time; for a deleted task, give an earlier --at")
+    if sinks is None and not plan and any(one.anew for one in new):
+        raise Failure(OVERTAKEN, USAGE)
     if not plan and (new or settings):
         if not yes:
             confirm("restore?")
@@ -140,6 +151,13 @@ def _read(url: str, mesh: str | None, identities: list[str], at_ms: int) -> "Rep
     return replay
 
 
+def _latest(replay: "Replay", url: str) -> "Replay":
+    try:
+        return replay.until(_time(None))
+    except OSError as error:
+        raise Failure(f"{url} cannot be read: {error.strerror or error}") from None
+
+
 def _mesh(store: "Store", url: str, wanted: str | None) -> str:
     from node.backup.replay import days_of
 
@@ -157,8 +175,10 @@ def _mesh(store: "Store", url: str, wanted: str | None) -> str:
     raise Failure("\n".join(lines), USAGE)
 
 
-def _chosen(replay: "Replay", patterns: Sequence[str], tenant: str | None, prefix: str) -> Iterator[Found]:
-    from node.backup.replay import renamed
+def _chosen(
+    replay: "Replay", latest: "Replay | None", patterns: Sequence[str], tenant: str | None, prefix: str
+) -> Iterator[Found]:
+    from node.backup.replay import begin_anew, overtaken, renamed
     from state.storage.archive import packed
 
     for original in replay.histories():
@@ -173,12 +193,21 @@ def _chosen(replay: "Replay", patterns: Sequence[str], tenant: str | None, prefi
             raise Failure(
                 f"--prefix {prefix}: {prefix}{name} is no name for a task; try old-", USAGE
             ) from None
+        if behind := overtaken(history, latest) if latest else {}:
+            begin_anew(history, behind)
         label, unfinished = history.entry.name or str(history.id), history.unfinished()
         if len(data := packed(list(history.ledger.facts()))) > MAX_HISTORY:
             replay.problems.append(f"task {label}: its history has more than {MAX_HISTORY >> 20} MiB")
             continue
         secrets = {secret for task in unfinished for secret in task.needs.secrets}
-        yield Found(label, history.count(), len(unfinished), secrets, TaskHistory.of(str(history.id), data))
+        yield Found(
+            label,
+            history.count(),
+            len(unfinished),
+            secrets,
+            TaskHistory.of(str(history.id), data),
+            bool(behind),
+        )
 
 
 async def _send(
@@ -231,6 +260,7 @@ def _tell(
         "tasks to restore": counts["imported"],
         "such as": ", ".join(one.label for one in new[:5]) or None,
         "unfinished": f"{unfinished:,}; {then}" if unfinished else None,
+        "began anew later": ", ".join(one.label for one in new if one.anew) or None,
         "in the mesh already": counts["exists"] or None,
         "missing secrets": f"{secrets}; store them with `collect secrets set`" if secrets else None,
         "settings and tokens": "to restore" if settings else "left out; --settings restores them",

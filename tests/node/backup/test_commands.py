@@ -44,6 +44,31 @@ def test_a_restored_task_continues_at_its_cursor(collect: Terminal) -> None:
     assert collect("compare cursor --to far", FAILED).split()[-3:] == ["cursor", "4", "7"]
 
 
+@pytest.mark.parametrize(("sinks", "rows"), [("current", range(2, 8)), ("restored", range(8))])
+def test_a_task_runs_after_a_restore_to_before_it_began_anew(
+    collect: Terminal, sinks: str, rows: range
+) -> None:
+    name, sink = sinks, collect.root / sinks
+    collect.submit(name, 3)
+    collect("backup drill")
+    command = f"{RESTORE} --task {name} --context far --at {instant(wall_ms())} --yes"
+    shutil.copytree(sink, "saved")
+    collect.fill(name, 5)
+    for _ in range(2):
+        collect("submit task.json --force --wait")
+    collect("backup drill")
+    if sinks == "restored":
+        shutil.rmtree(sink)
+        shutil.copytree("saved", sink)
+    assert "--sinks current" in collect(command, USAGE)
+    assert "tasks restored: 1" in collect(f"{command} --sinks {sinks}")
+    assert "in the mesh already" in collect(f"{command} --sinks {sinks}")
+    sink.with_suffix(".jsonl").write_text("".join(f'{{"n": {n}}}\n' for n in range(2, 8)))
+    collect(f"run {name} --context far")
+    collect(f"wait {name} --context far")
+    assert collect.published(name) == list(rows)
+
+
 def test_a_deleted_task_comes_back_and_so_does_a_copy(collect: Terminal) -> None:
     collect.submit("yearly", 1, wait=False, schedule="0 0 1 1 *")
     before = instant(wall_ms())
