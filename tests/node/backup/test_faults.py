@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -62,6 +63,34 @@ def names(url: Path | str, at_ms: int = 1 << 42) -> set[str | None]:
 def damage(folder: Path) -> None:
     for path in folder.rglob("*.age"):
         path.write_bytes(path.read_bytes()[:-1])
+
+
+async def test_a_node_drills_after_ten_minutes_then_weekly_and_soon_after_a_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Mock(return_value=0.0)
+    monkeypatch.setattr("node.services.backup.backups.boottime", clock)
+    monkeypatch.setattr("node.services.backup.backups.INTERVAL", 0.01)
+    (folder := tmp_path / "share").mkdir()
+    async with backed_up(tmp_path, str(folder)) as client:
+
+        async def looked() -> bool:
+            return clock.call_count > 3
+
+        async def after(seconds: float) -> Drill | None:
+            clock.return_value += seconds
+            clock.reset_mock()
+            await until(looked, "the node has looked at its clock")
+            return (await client.request("GET", "/v1/backup", list[BackupStatus]))[0].drill
+
+        await client.submit(SPEC)
+        assert await after(599) is None
+        first = await until(lambda: after(600 - clock.return_value), "the first drill")
+        assert not first.problems
+        damage(folder)
+        assert await after(7 * 86_400 - 1) == first
+        weekly, repeated = await after(1), await after(600)
+        assert [one and bool(one.problems) for one in (weekly, repeated)] == [True, False]
 
 
 async def test_the_backup_heals_after_faults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
