@@ -969,7 +969,8 @@ class Event(msgspec.Struct, kw_only=True, frozen=True):
 class Deletion(msgspec.Struct, kw_only=True):
     """What retention or an erasure has deleted of one task, or of the `tasks` of one bulk submit.
 
-    `plan`: it was only counted. `problem`: why some of it may still be there.
+    Without a task: `audit` entries of the tenant. `plan`: it was only counted.
+    `problem`: why some of it may still be there.
     """
 
     task: str | None = None
@@ -979,5 +980,6 @@ class Deletion(msgspec.Struct, kw_only=True):
     runs: int = 0
     records: int = 0
     dead_letters: int = 0
+    audit: int = 0
     plan: bool = False
     problem: str | None = None

@@ -89,7 +89,7 @@ def _sweep(path: str, body: dict[str, Any], tenant: str | None, output: Output, 
     rows = [
         {
             "tenant": one.tenant, "task": one.name or one.task, "tasks": one.tasks or None, "runs": one.runs or None,
-            "records": one.records, "dead_letters": one.dead_letters,
+            "records": one.records, "dead_letters": one.dead_letters, "audit": one.audit or None,
             "result": one.problem or ("would be deleted" if one.plan else "deleted"),
         }
         for one in found

@@ -3,22 +3,31 @@
 The entries are lines of JSON in the folder `audit` of the data directory. A file is named after the number of its first
 entry. A changed or removed entry breaks the chain behind it. A chain that was rewritten from there contradicts
 the heads that other members remember (`node.services.audit.heads`).
+
+The entries of a tenant can be deleted early. Such a line begins with the digest of its content, and the chain hashes
+only this beginning. The beginning stays as a stub, so the chain still proves all other entries. A later entry says how
+many stubs the file has.
 """
 
-import contextlib
 import hashlib
 import os
+import re
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
 
 from node.schema import AuditEntry
+from state.storage.durable import replace_file
 
 LARGEST_FILE = 16 << 20
 LARGEST_LOG = 1 << 30
 """Bytes. The oldest files go earlier if the log is larger."""
+EXPIRE = "expire_audit"
+"""The operation of the entry that records a deletion."""
+_BEGINNING = re.compile(rb'\{"previous":"[0-9a-f]*","digest":"([0-9a-f]+)"')
 
 
 class Link(msgspec.Struct):
@@ -53,18 +62,44 @@ class Chain:
         """Durable on return. Raises OSError, and then has written nothing."""
         number, last, lines = self.number, self.hash, []
         for entry in entries:
-            line = b'{"previous":"' + last.encode() + b'",' + _encode(entry)[1:]
+            content = b"," + _encode(entry)[1:]
+            digest = f',"digest":"{_digest(content)}"' if entry.tenant else ""
+            line = f'{{"previous":"{last}"{digest}'.encode() + content
             lines.append(line + b"\n")
             number, last = number + 1, _hash(line)
         _write(self._open_file(), b"".join(lines))
         self.number, self.hash = number, last
 
+    def expire(self, tenant: str, *, before: str, now: str, plan: bool) -> int:
+        """Delete the entries of a tenant before an instant, and return their number. Raises OSError."""
+        count = 0
+        for path in self._files():
+            lines = _lines(path) if path.exists() else []  # `append` removes old files
+            kept = [_stub(line) if _is_due(line, tenant, before) else line for line in lines]
+            old, new = sum(map(_is_stub, lines)), sum(map(_is_stub, kept))
+            count += new - old
+            if new > old and not plan:
+                changes = {"/tenant": (None, tenant), "/before": (None, before), "/stubs": (old, new)}
+                self.append(
+                    [
+                        AuditEntry(
+                            at=now,
+                            who="retention",
+                            address="",
+                            operation=EXPIRE,
+                            on=path.name,
+                            status=200,
+                            changes=changes,
+                        )
+                    ]
+                )
+                _replace_first(path, kept)
+        return count
+
     def newest_first(self) -> Iterator[AuditEntry]:
         """All entries that can be read. `verify` finds the others."""
         for path in reversed(self._files()):
-            for line in reversed(_lines(path)):
-                with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-                    yield _entry(line)
+            yield from filter(None, map(_read, reversed(_lines(path))))
 
     def verify(self, heads: Mapping[int, str]) -> int:
         """Return how many entries there are. Raises Changed. `heads`: number -> hash, as members remember them."""
@@ -87,6 +122,7 @@ class Chain:
             raise Changed(f"the entries after {number} are missing")
         if number == self.number and last not in (None, self.hash):
             raise Changed(f"entry {number} was changed")
+        _check_stubs(files)
         return count
 
     def _files(self) -> list[Path]:
@@ -141,8 +177,54 @@ def _cut_torn(path: Path) -> None:
         os.truncate(path, data.rfind(b"\n") + 1)
 
 
+def _replace_first(path: Path, lines: list[bytes]) -> None:
+    """The file keeps its further lines and its age."""
+    if path.exists():
+        state = path.stat()
+        replace_file(path, b"\n".join([*lines, *_lines(path)[len(lines) :], b""]))
+        os.utime(path, ns=(state.st_atime_ns, state.st_mtime_ns))
+
+
+def _is_due(line: bytes, tenant: str, before: str) -> bool:
+    entry = _read(line) if tenant.encode() in line else None
+    return entry is not None and entry.tenant == tenant and entry.at < before
+
+
+def _read(line: bytes) -> AuditEntry | None:
+    try:
+        return _entry(line)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return None
+
+
+def _stub(line: bytes) -> bytes:
+    """What stays of a line when its entry is deleted: all of it, unless it has the right digest."""
+    found = _BEGINNING.match(line)
+    return found[0] + b"}" if found and found[1].decode() == _digest(line[found.end() :]) else line
+
+
+def _is_stub(line: bytes) -> bool:
+    return _BEGINNING.fullmatch(line, 0, len(line) - 1) is not None
+
+
+def _check_stubs(files: Sequence[Path]) -> None:
+    """Raises Changed if a file has more stubs than the log has recorded."""
+    stubs, recorded = Counter[str](), Counter[str]()
+    for path in files:
+        for line in _lines(path):
+            stubs[path.name] += _is_stub(line)
+            if EXPIRE.encode() in line and (entry := _read(line)) and entry.operation == EXPIRE:
+                recorded[entry.on] = entry.changes.get("/stubs", (0, 0))[1]
+    if unrecorded := stubs - recorded:
+        raise Changed(f"entries in {min(unrecorded)} were deleted, but not by a rule of retention")
+
+
 def _hash(line: bytes) -> str:
-    return hashlib.blake2b(line, digest_size=16).hexdigest()
+    return _digest(_stub(line))
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=16).hexdigest()
 
 
 def _previous(line: bytes, number: int) -> str:

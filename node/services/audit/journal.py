@@ -128,6 +128,17 @@ class Journal:
                 found.append(entry)
         return found[::-1]
 
+    async def expire(self, tenant: str, before: str, *, plan: bool) -> int:
+        """As `Chain.expire`."""
+
+        async def alone() -> int:
+            await self.write()
+            async with self._using:
+                now = instant(wall_ms())
+                return await asyncio.to_thread(self.chain.expire, tenant, before=before, now=now, plan=plan)
+
+        return await asyncio.shield(alone())
+
     async def verify(self, heads: Mapping[int, str]) -> tuple[int, str]:
         """The number of entries, and what is wrong with them."""
         await self.write()

@@ -9,7 +9,7 @@ import msgspec
 from structlog import get_logger
 
 from node.clock import boottime
-from node.problems import Refused
+from node.problems import Refused, refuse
 from node.runtime.sharing import keep
 from node.service import Host, Service
 from node.services.audit import routes
@@ -36,13 +36,21 @@ class AuditService(Service):
         self._shared, self._shared_at = self._journal.chain.number, boottime()
         self.parts = (AuditLogs(host),)
         self.witnesses = (self._journal.witness,)
-        self.calls = {"audit-read": self._read, "audit-verify": self._verify}
+        self.calls = {"audit-read": self._read, "audit-verify": self._verify, "audit-expire": self._expire}
 
     async def _read(self, arguments: dict[str, Any]) -> Any:
         return msgspec.to_builtins(await self._journal.last(msgspec.convert(arguments, Filter)))
 
     async def _verify(self, _: dict[str, Any]) -> tuple[int, str]:
         return await self._journal.verify(self.host.shared(AuditHeads).of(self.host.core.me, time.time()))
+
+    async def _expire(self, arguments: dict[str, Any]) -> int:
+        try:
+            return await self._journal.expire(
+                arguments["tenant"], arguments["before"], plan=arguments["plan"]
+            )
+        except OSError as error:
+            raise refuse(507, "disk", f"the audit log cannot be rewritten: {error.strerror}") from None
 
     async def run(self) -> None:
         try:

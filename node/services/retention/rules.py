@@ -16,7 +16,7 @@ SHORTEST = 3600.0
 class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """What is absent is kept. `tasks` and `runs` count from their end, `records` from the time in their `field`.
 
-    `plan`: only report what the rule would delete.
+    `audit`: entries of the tokens of a tenant. `plan`: only report what the rule would delete.
     """
 
     tasks: Seconds | None = None
@@ -25,12 +25,13 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     records: Seconds | None = None
     field: str = ""
     plan: bool = False
+    audit: Seconds | None = None
 
 
 def _check(rule: Rule) -> None:
     if (rule.records is None) == bool(rule.field):
         raise ValueError('needs both records and field, such as {records = "90d", field = "created_at"}')
-    if 0 in (rule.tasks, rule.runs, rule.dead_letters, rule.records):
+    if 0 in (rule.tasks, rule.runs, rule.dead_letters, rule.records, rule.audit):
         raise ValueError("0 would delete everything at once; to keep something for ever, leave it out")
     if rule.records is not None and rule.records < SHORTEST:
         raise ValueError(

@@ -37,11 +37,9 @@ class Retention(Service):
             await asyncio.sleep(EVERY)
             slots = [slot for slot in core.replicator.ledgers if core.steward_of(slot) == core.me]
             try:
-                problems = [
-                    f"{one.task}: {one.problem}"
-                    async for one in self._sweeps.here(slots, Order())
-                    if one.problem
-                ]
+                found = await self._sweeps.audit([core.me], Order())
+                found += [one async for one in self._sweeps.here(slots, Order()) if one.problem]
+                problems = [f"{one.task or one.tenant}: {one.problem}" for one in found if one.problem]
                 self.host.driver.compactor.renew_log()
             except (Rotten, OSError) as error:
                 problems = [str(error)]

@@ -12,6 +12,7 @@ import msgspec
 from structlog import get_logger
 
 from gossip.identity import NodeId
+from gossip.member import State
 from node.clock import wall_ms
 from node.core import user_facts
 from node.core.counts import batch_end
@@ -59,7 +60,7 @@ class Sweeps:
         self._host, self._core, self._compactor = host, host.core, host.driver.compactor
         self._sinks = SinkErasures(host)
         self.operations = {"sweep": self._asked, "erase": self._sinks.here}
-        self.deleted = Counter(tasks=0, runs=0, records=0, dead_letters=0)
+        self.deleted = Counter(tasks=0, runs=0, records=0, dead_letters=0, audit=0)
 
     async def everywhere(self, order: Order) -> list[Deletion]:
         slots: dict[NodeId | None, list[int]] = {}
@@ -67,9 +68,39 @@ class Sweeps:
             for slot, steward in enumerate(self._core.stewards_in(region), slot_in(region, 0)):
                 slots.setdefault(steward, []).append(slot)
         answers = await asyncio.gather(*(self._ask(node, some, order) for node, some in slots.items()))
+        members = self._core.ownership.members.values()
+        answers.append(await self.audit([one.id for one in members if one.state is not State.LEFT], order))
         return sorted(
             (one for some in answers for one in some), key=lambda one: (one.tenant or "", one.name or "")
         )
+
+    async def audit(self, nodes: list[NodeId], order: Order) -> list[Deletion]:
+        """Has these nodes delete the old entries of tenants from their audit logs."""
+        found = []
+        for key, rule in () if order.field or order.task else self._host.settings.all(RULES).items():
+            tenant, _, name = key.partition(":")
+            if rule is None or rule.audit is None or order.tenant not in (None, tenant):
+                continue
+            done = Deletion(tenant=tenant, name=name or None, plan=order.plan or rule.plan)
+            if name:
+                done.problem = f"audit is kept by tenant; move it from retention.{key} to retention.{tenant}"
+            else:
+                await asyncio.gather(*(self._expire(node, _since(rule.audit), done) for node in nodes))
+            found.append(done)
+        return [done for done in found if done.audit or done.problem]
+
+    async def _expire(self, node: NodeId, since_ms: int, done: Deletion) -> None:
+        name = self._core.ownership.members[node].meta.name
+        arguments = {"tenant": done.tenant, "before": instant(since_ms), "plan": done.plan}
+        try:
+            count = await long_call(self._host, node, "audit-expire", arguments)
+        except (NoAnswer, Refused) as error:
+            done.problem = f"the audit log of node {name} was left out: {error}"
+            return
+        done.audit += count
+        if count and not done.plan:
+            self.deleted["audit"] += count
+            log.info("deleted by a rule", tenant=done.tenant, audit=count, on=name)
 
     async def _ask(self, node: NodeId | None, slots: list[int], order: Order) -> list[Deletion]:
         if node is None:

@@ -73,6 +73,25 @@ def test_an_isolated_tenant_erases_its_own_records_and_moves_with_its_settings(c
     collect("move both --tenant sales --to far")
 
 
+def test_a_rule_deletes_the_audit_entries_of_its_tenant(collect: Terminal) -> None:
+    for tenant in ("brief", "lasting"):
+        collect(f"tenant create {tenant}")
+        Path("token").write_text(collect(f"access create {tenant} --role admin --tenant {tenant}"))
+        collect("retention --token-file token")
+    collect('config set retention.brief {audit="1d"}')
+    assert collect.json("retention --tenant brief") == []
+    collect('config set retention.brief {audit="1ms"}')
+    assert collect.json("retention --token-file token") == []
+    for flag in ("--plan", ""):
+        assert [one["audit"] for one in collect.json(f"retention --tenant brief {flag}")] == [1]
+    assert "apply_retention" not in collect("audit --who brief")
+    assert "apply_retention" in collect("audit --who lasting")
+    collect("audit verify")
+    collect('config set retention.brief:orders {audit="1d"}')
+    assert "move it" in collect("retention --tenant brief", PARTLY)
+    collect("config unset retention.brief:orders")
+
+
 def test_rules_delete_what_is_too_old(collect: Terminal) -> None:
     collected(collect, "aging")
     rule = "config set retention.default:aging"

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from node.schema import AuditEntry
 from node.services.audit import chain as chains
@@ -111,3 +112,36 @@ def test_a_full_disk_leaves_no_half_of_an_entry(tmp_path: Path, monkeypatch: pyt
     monkeypatch.undo()
     chain.append([entry(3)])
     assert chain.verify({}) == chain.number == 2
+
+
+def of_tenants(folder: Path) -> Chain:
+    chain = Chain(folder, DAY)
+    tenants = [None, "sales", "other", "sales", "sales"]
+    chain.append([replace(entry(number), tenant=tenant) for number, tenant in enumerate(tenants, 1)])
+    return chain
+
+
+def test_the_old_entries_of_a_tenant_go_and_the_heads_still_hold(tmp_path: Path) -> None:
+    chain = of_tenants(tmp_path)
+    heads = {chain.number: chain.hash}
+    counts = [chain.expire("sales", before="0005", now="0006", plan=plan) for plan in (True, False, False)]
+    assert counts == [2, 2, 0]
+    assert [each.at for each in chain.newest_first()] == ["0006", "0005", "0003", "0001"]
+    assert b'"/2"' not in files(tmp_path)[0].read_bytes()
+    assert files(tmp_path)[0].stat().st_mode & 0o777 == 0o600
+    assert Chain(tmp_path, DAY).verify(heads) == 6
+
+
+@pytest.mark.parametrize("attack", ["delete", "change", "change before a stub"])
+def test_a_deletion_hides_no_attack(tmp_path: Path, attack: str) -> None:
+    chain = of_tenants(tmp_path)
+    chain.expire("sales", before="0005", now="0006", plan=False)
+    (file,) = files(tmp_path)
+    data = file.read_bytes()
+    old = data.splitlines()[2]
+    new = chains._stub(old) if attack == "delete" else old.replace(b'"ci"', b'"me"')
+    if attack == "change before a stub":
+        data = data.replace(chains._hash(old).encode(), chains._hash(new).encode())
+    file.write_bytes(data.replace(old, new))
+    with pytest.raises(Changed):
+        chain.verify({})
