@@ -11,6 +11,7 @@ Zadimoghaddam 2016).
 """
 
 import math
+from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
@@ -32,18 +33,18 @@ class Candidate(NamedTuple):
     region: str = LOCAL
 
 
-_Column = tuple[NodeId, float, tuple[float, ...]]
+_Column = tuple[NodeId, float, Sequence[float]]
 """A node, its weight, and its distance from each slot number."""
 
 
-@lru_cache(maxsize=512)
-def _distances(node: NodeId, slots: int) -> tuple[float, ...]:
+@lru_cache(maxsize=2048)  # with more members than this, each placement hashes all of them again
+def _distances(node: NodeId, slots: int) -> Sequence[float]:
     """`-ln(u)` for each slot and this node, with u uniform in (0, 1]. The smallest distance divided by weight
     ranks first.
     """
     prefix = f"{node}:"
     digest = xxhash.xxh3_64_intdigest
-    return tuple(-math.log((digest(f"{prefix}{slot}".encode()) + 1) / _FULL) for slot in range(slots))
+    return array("d", (-math.log((digest(f"{prefix}{slot}".encode()) + 1) / _FULL) for slot in range(slots)))
 
 
 class Placement:
@@ -129,7 +130,9 @@ class Placement:
         zones: set[str] = set()
         for node in ranked:
             zone = self._zones[node]
-            if len(chosen) < self.replicas and (not zone or zone not in zones):
+            if len(chosen) == self.replicas:
+                return tuple(chosen)
+            if not zone or zone not in zones:
                 chosen.append(node)
                 zones.add(zone)
         for node in ranked:
