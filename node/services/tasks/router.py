@@ -202,11 +202,13 @@ class TaskRouter:
                 404, "not-found", f"there is no task {ref!r}; give an id, the beginning of one, or a name"
             )
         by_node, _ = self.routes.by_node()
-        found: set[str] = set()
-        for slots in by_node.values():
-            arguments = {"prefix": ref, "tenant": tenant, "slots": slots}
-            answers = await self._rpc.call_all(self.core.ownership.live(), "resolve", arguments)
-            found.update(task for answer in answers.values() for task in answer or ())
+        arguments = {
+            "prefix": ref,
+            "tenant": tenant,
+            "slots": [slot for some in by_node.values() for slot in some],
+        }
+        answers = await self._rpc.call_all(self.core.ownership.live(), "resolve", arguments)
+        found = {task for answer in answers.values() for task in answer or ()}
         if len(found) != 1:
             what = "no task" if not found else f"more than one task ({', '.join(sorted(found)[:3])} …)"
             raise refuse(
