@@ -365,7 +365,7 @@ class FileSink:
         self._discard()
         return Permanent(
             f"run {self._context.run} was replaced by a newer one; if you have restored the task to an earlier time, "
-            "restore its sink too or choose another path",
+            "restore its sink too, or run `collect retry` after `--sinks current`",
             code="superseded",
         )
 

@@ -79,7 +79,7 @@ class Sweeps:
         found = []
         for key, rule in () if order.field or order.task else self._host.settings.all(RULES).items():
             tenant, _, name = key.partition(":")
-            if rule is None or rule.audit is None or order.tenant not in (None, tenant):
+            if rule.audit is None or order.tenant not in (None, tenant):
                 continue
             done = Deletion(tenant=tenant, name=name or None, plan=order.plan or rule.plan)
             if name:
