@@ -21,6 +21,7 @@ export PYTHONDONTWRITEBYTECODE =
 .PHONY: help demo test servers check docs sim sim-day sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page bench-tenants pictures fmt lock audit dist deploy-test
 .PHONY: connectors outages bench-large bench-crawl bench-rates bench-concurrency bench-scheduling bench-sizes
 .PHONY: bench-metrics bench-anomalies
+.PHONY: upgrade-test install-test sidecar-test sim-limits
 
 help:
 	@echo "make demo   start three nodes here, collect real input through them, kill one, compare the result"
@@ -39,6 +40,7 @@ help:
 	@echo "make bench-sizes  the default sizes of batches and shards, against the best for each file"
 	@echo "make sim    SEEDS=300 SEED=1 SECONDS=600 NODES=0 (0: 5 to 7): the simulator over the code that ships"
 	@echo "make sim-day  HOURS=24: the share of submits that three simulated nodes answer, with a fault a minute"
+	@echo "make sim-limits  what a node spends in a mesh of 1,000 nodes with 10,000,000 tasks"
 	@echo "make sim-mutants  CAP=2000: plant each bug of the catalogue, and see the simulator find it"
 	@echo "make chaos  CHAOS_SECONDS=60: real nodes under load, killed, stopped, cut off, far apart, with full disks (needs root)"
 	@echo "make chaos-figures  how soon others go on after 50 kills"
@@ -46,6 +48,9 @@ help:
 	@echo "make bench  AGAINST=main ONLY=counts: what a task costs, and the rates of this machine"
 	@echo "make bench-peers  the same tasks through NATS JetStream, dramatiq and taskiq; writes docs/performance.md"
 	@echo "make deploy-test  build the image, kill and replace its containers under load (needs podman, kubectl)"
+	@echo "make sidecar-test  three nodes under load, each behind a proxy with mutual TLS (needs root, haproxy)"
+	@echo "make upgrade-test  PREVIOUS=the latest tag: upgrade three nodes under load, from its wheel to that of this tree"
+	@echo "make install-test  install the wheel with pipx on a minimal Debian, and run a task (needs root, mmdebstrap)"
 	@echo "make dist   build wheel and sources into dist/; the same commit gives the same bytes"
 	@echo "make bench-tenants  what a token costs, and how tenants share three nodes"
 	@echo "make connectors  real Singer taps and targets, an Airbyte manifest and a crawl of python3-doc, each killed once"
@@ -122,6 +127,9 @@ sim: $(VENV)/ready
 sim-day: $(VENV)/ready
 	$(BIN)/python -m tests.sim.day $(or $(HOURS),24)
 
+sim-limits: $(VENV)/ready
+	$(BIN)/python -m tests.sim.limits
+
 sim-mutants: $(VENV)/ready
 	$(BIN)/python -m tests.sim.mutation --cap $(CAP) --processes $(WORKERS)
 
@@ -152,6 +160,12 @@ bench-peers: $(VENV)/ready $(PEERS)/ready
 deploy-test: $(VENV)/ready
 	$(PIP) podman-compose kubernetes-validate
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -q -s tests/containers.py
+
+sidecar-test: $(VENV)/ready
+	$(BIN)/python -m pytest -q -s tests/sidecar.py
+
+upgrade-test install-test: %-test: $(VENV)/ready
+	$(BIN)/python -m pytest -q -s tests/release.py::test_$*
 
 dist: $(VENV)/ready
 	$(BIN)/python -m build --no-isolation

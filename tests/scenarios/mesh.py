@@ -89,6 +89,7 @@ class Node:
         self.id = self.url = self.token = ""
         self.settle(place or Place())
         self._config = config
+        self.program = COMMAND
         self.tree: Path | None = None
         """The source tree that the next start runs; None: this one."""
         self._process: subprocess.Popen[bytes] | None = None
@@ -115,7 +116,7 @@ class Node:
             self._mesh,
         ]
         flags = [*self.place.flags, "--no-mdns", "--name", self.name, *more]
-        return [*self.place.wrap, str(COMMAND), *map(str, where), *flags]
+        return [*self.place.wrap, str(self.program), *map(str, where), *flags]
 
     async def start(self, *more: str) -> None:
         """Start it, or start it again, and wait for its first lines. `more`: flags."""

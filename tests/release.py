@@ -1,0 +1,148 @@
+"""`make upgrade-test` and `make install-test`: the wheel of this tree, as an operator gets it.
+
+PREVIOUS names the revision to upgrade from. The default is the latest tag before this commit.
+"""
+
+import asyncio
+import os
+import random
+import shutil
+import signal
+import subprocess
+import sys
+import sysconfig
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from node.backup.objects import new_keys
+from tests.scenarios.load import Load
+from tests.scenarios.mesh import Mesh, Node, Place, cluster, finished, submit, until
+from tests.wheel import SOURCE, run
+
+UNTAGGED = "77ea45dd"
+"""Version 0.1.0."""
+VERSION = tomllib.loads((SOURCE / "pyproject.toml").read_text())["project"]["version"]
+GROWING = {
+    "name": "growing", "mode": "incremental", "incremental": {"field": "n"},
+    "source": {"plugin": "jsonl", "path": "growing.jsonl"}, "sink": {"plugin": "jsonl", "path": "growing"},
+}  # fmt: skip
+FIRST_STEPS = """
+pipx install "$(ls /srv/*.whl)[all]"
+export PATH=$HOME/.local/bin:$PATH
+collect-node --version
+cd work
+collect-node --no-mdns --http 127.0.0.1:0 --mesh 127.0.0.1:0 > node.log &
+until grep -q ^http node.log; do kill -0 $!; sleep 1; done
+collect submit examples/weather.toml --wait --url $(sed -n 's/^http *//p' node.log)
+kill $!; wait $!
+cat out/weather/*.jsonl | wc -l
+"""
+
+
+def wheel_of(source: Path, folder: Path) -> Path:
+    run(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", folder, cwd=source)
+    return next(folder.glob("*.whl"))
+
+
+def installed(source: Path, folder: Path) -> Path:
+    """The `collect-node` of an environment with the wheel. It borrows the dependencies of this environment."""
+    run(sys.executable, "-m", "venv", "--without-pip", folder, cwd=source)
+    pip = (sys.executable, "-m", "pip", "--python", folder / "bin/python")
+    run(*pip, "install", "--no-deps", wheel_of(source, folder), cwd=folder)
+    (next(folder.glob("lib/*/site-packages")) / "borrowed.pth").write_text(sysconfig.get_path("purelib"))
+    return folder / "bin/collect-node"
+
+
+def previous(folder: Path) -> Path:
+    tags = run(
+        "git", "tag", "--merged", "HEAD^", "--sort=-version:refname", "--list", "v*", cwd=SOURCE
+    ).split()
+    revision = os.environ.get("PREVIOUS") or next(iter(tags), UNTAGGED)
+    run("git", "archive", "--output", folder / "previous.zip", revision, cwd=SOURCE)
+    shutil.unpack_archive(folder / "previous.zip", folder / "previous")
+    return folder / "previous"
+
+
+async def collect(node: Node, line: str) -> str:
+    """With the command of the node's version."""
+    program = node.program.with_name("collect")
+    return await asyncio.to_thread(run, program, *line.split(), "--url", node.url, cwd=Path.cwd())
+
+
+async def grow(mesh: Mesh, rows: int) -> None:
+    """The source gets more rows, and the sink must then have each of them once."""
+    lines = [f'{{"n":{n}}}' for n in range(rows)]
+    (mesh.root / "growing.jsonl").write_text("\n".join([*lines, ""]))
+    await submit(mesh.nodes[0], GROWING)
+
+    async def published() -> bool:
+        found = [line for part in mesh.root.glob("growing/*.jsonl") for line in part.read_text().split()]
+        return sorted(found) == sorted(lines)
+
+    await until(published, f"{rows} rows", 180, 0.5)
+    for node in mesh.nodes:
+        assert (await finished(node, "growing")).state == "succeeded"
+
+
+async def replace(mesh: Mesh, node: Node, program: Path) -> None:
+    node.send(signal.SIGTERM)
+    assert await node.ended() == 0
+    node.program = program
+    await node.start()
+    await mesh.ready()
+    print({one.name: one.version for one in (await cluster(node)).nodes})
+
+
+async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One node after the other, under load, with an encrypted state and a backup. One node goes back on the way."""
+    old, new = installed(previous(tmp_path), tmp_path / "old"), installed(SOURCE, tmp_path / "new")
+    monkeypatch.chdir(tmp_path)
+    mesh, keys = Mesh(tmp_path, place=lambda _: Place(flags=())), new_keys()
+    (tmp_path / "backup").mkdir()
+    (tmp_path / "key").write_text(keys.identity)
+    mesh.config.write_text(
+        f'{mesh.config.read_text()}[backup]\nurl = "{tmp_path}/backup"\nrecipients = ["{keys.recipient}"]\n'
+        f'[encryption]\nkey = "file:{tmp_path}/key"\nstate = true\n'
+    )
+    a, b, c = mesh.nodes
+    a.program = b.program = c.program = old
+    async with mesh:
+        await collect(a, "tenant create sales")
+        (tmp_path / "token").write_text(await collect(a, "access create anna --role admin --tenant sales"))
+        await grow(mesh, 5)
+        async with Load(mesh, random.Random(1), seconds=90, every=8, strict=True) as load:
+            for step, (node, program) in enumerate([(a, new), (b, new), (b, old), (b, new), (c, new)], 1):
+                await replace(mesh, node, program)
+                await grow(mesh, 10 * step)
+        await load.check()
+        assert {one.version for one in (await cluster(a)).nodes} == {VERSION}
+        for line in (
+            "list --token-file token",
+            "verify",
+            "audit verify",
+            "backup drill",
+            "restore backup --identity key --plan",
+        ):
+            print(await collect(a, line))
+
+
+def test_install(tmp_path: Path) -> None:
+    """A user of a minimal Debian installs the wheel with pipx, and collects the weather. DEBIAN: a ready tree."""
+    debian = Path(os.environ.get("DEBIAN") or tmp_path / "debian")
+    if not debian.exists():
+        subprocess.run(["mmdebstrap", "--variant=minbase", "--include=pipx", "bookworm", debian], check=True)
+    trusted = "/etc/ssl/certs/ca-certificates.crt"
+    for name in (trusted, "/etc/hosts"):  # it reaches the packages as this host does
+        shutil.copy(name, f"{debian}{name}")
+    wheel_of(SOURCE, debian / "srv")
+    shutil.copytree(SOURCE / "examples", debian / "etc/skel/work/examples", dirs_exist_ok=True)
+    user = f"user{os.getpid()}"
+    inside = ["unshare", "--pid", "--kill-child", "--mount-proc", f"--root={debian}"]
+    run(*inside, "useradd", "--create-home", user, cwd=tmp_path)
+    script = f"set -e; export PIP_CERT={trusted}{FIRST_STEPS}"
+    said = subprocess.check_output([*inside, "su", "-", user, "-c", script], text=True, timeout=1200)
+    print(said)
+    assert VERSION in said
+    assert said.split()[-1] == "26115"
