@@ -102,11 +102,13 @@ class Steward:
 
     def appended(self, write: int) -> None:
         """This log write is durable: begin what waited for it."""
-        saved = [at for at, number in self.table.unsaved.items() if number <= write]
-        for slot, batch in saved:
+        saved: dict[int, set[str]] = {}
+        for slot, batch in [at for at, number in self.table.unsaved.items() if number <= write]:
             del self.table.unsaved[slot, batch]
             self._fresh.add((slot, batch))
-            self._touched.update(key for key in self.table.tasks.of_slot(slot) if key[1] == batch)
+            saved.setdefault(slot, set()).add(batch)
+        for slot, batches in saved.items():
+            self._touched.update(key for key in self.table.tasks.of_slot(slot) if key[1] in batches)
 
     def members(self, gone: Iterable[NodeId]) -> None:
         """The members changed. `gone`: nodes that have died, left or been restarted."""
