@@ -6,7 +6,7 @@ All nodes of the gossip are real. Of the cores only one is: its peers are member
 import contextlib
 import random
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -32,7 +32,7 @@ NODES = (10, 100, 300, 1000)
 TASKS = 30_000
 """Of one node among 1,000, with three copies of 10,000,000 tasks."""
 HELD = 3 * SLOTS // 1000
-IDLE = 10
+IDLE, BULK = 10, 500
 Column = dict[str, float]
 
 
@@ -61,7 +61,7 @@ class Bench:
         """Then find the stewards of all slots, as the next list of tasks would."""
         self.members = self.members | {one.id: one for one in changed}
         self.core.members(self.members, *self.time)
-        self._flush()
+        self.flush()
         self.core.stewards()
 
     def submit(self, specs: list[bytes], key: str, name: str | None = None) -> None:
@@ -71,13 +71,17 @@ class Bench:
             core.write(
                 one.slot, submit_facts(one, origin, tenant="default", key=key, now_ms=WALL), *self.time
             )
-        self._flush()
+
+    def schedule(self, numbers: Iterable[int]) -> None:
+        for number in numbers:
+            name = f"task-{number}"
+            self.submit([_spec(number, name=name, schedule="0 0 1 1 *")], name, name)
 
     def run(self, seconds: float) -> None:
         for _ in range(round(seconds / TICK)):
             self.now += TICK
             self.core.tick(*self.time)
-            self._flush()
+            self.flush()
 
     def settle(self) -> None:
         """Until all members have confirmed who votes on leases."""
@@ -85,7 +89,7 @@ class Bench:
         while maps.open or maps.members != self.members.keys():
             self.run(TICK)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
         while effects := self.core.flush():
             for effect in effects:
                 if isinstance(effect, Append):
@@ -159,12 +163,13 @@ def of_tasks(count: int, *, named: bool) -> Column:
     column, bench = Column(), Bench(1, HELD)
     bench.run(IDLE)
     before = _memory()
-    for first in range(0, count, 1 if named else 500):
-        key = f"task-{first}"
+    for first in range(0, count, BULK):
+        numbers = range(first, first + BULK)
         if named:
-            bench.submit([_spec(first, name=key, schedule="0 0 1 1 *")], key, key)
+            bench.schedule(numbers)
         else:
-            bench.submit([_spec(first + number) for number in range(500)], key)
+            bench.submit([_spec(number) for number in numbers], f"bulk-{first}")
+        bench.flush()
     bench.run(IDLE)
     logged = sum(map(len, bench.log))
     column["memory, bytes a task"] = (_memory() - before - logged) / count
@@ -173,10 +178,16 @@ def of_tasks(count: int, *, named: bool) -> Column:
         bench.run(IDLE)
     with _timed(column, "start from the log, ms"):
         again = Bench(1, HELD, bench.log)
-        again.run(IDLE)
+        while not again.core.table.mine or again.core.steward._unadopted:
+            again.run(TICK)
+    column["pauses while it takes the tasks up, s"] = again.now
     ledgers = again.core.replicator.ledgers
     assert sum(batch.count for ledger in ledgers.values() for batch in ledger.batches.values()) == count
     assert again.core.table.mine.keys() >= ledgers.keys()
+    with _timed(column, "one more scheduled task, ms", 100):
+        for number in range(count, count + 100):
+            bench.schedule([number])
+            bench.flush()
     return column
 
 
@@ -196,7 +207,7 @@ def _table(cases: Mapping[str, Callable[[], Column]]) -> None:
 
 if __name__ == "__main__":
     _table({f"{nodes:,} nodes": partial(of_nodes, nodes) for nodes in NODES})
-    sizes = {False: (TASKS, 10 * TASKS), True: (TASKS // 3, TASKS)}
+    sizes = {False: (TASKS, 10 * TASKS), True: (TASKS // 10, TASKS)}
     _table({
         f"{count:,} {'scheduled' if named else 'in bulk'}": partial(of_tasks, count, named=named)
         for named, counts in sizes.items() for count in counts
