@@ -111,7 +111,8 @@ def _collected(work: LiveTask, old: TaskFacts) -> Iterator[Collected]:
     """One for each revision, because a cursor that the user sets outdates the revisions before it."""
     generation = work.effective.generation
     found = merge.collected(old, generation)
-    parts = coverage.joined((part for _, part in merge.covered(old, generation)), ordering.parse)
+    usable = (part for _, part in merge.covered(old, generation) if all(map(ordering.parse, part)))
+    parts = coverage.joined(usable, ordering.parse)
     for revision in sorted({one.revision for one in found}):
         same = [one for one in found if one.revision == revision]
         yield Collected(

@@ -273,12 +273,25 @@ async def test_a_wrong_filter_matches_nothing_but_says_so(
         assert words in (await response.json(content_type=None))["detail"]
 
 
+async def test_shards_come_in_pages(
+    client: Client, http: ClientSession, partial: Task, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    whole = await client.shards(partial.id)
+    async with http.get(f"/v1/tasks/{partial.id}/shards?limit=3") as first:
+        following = first.links["next"]["url"]
+    async with http.get(following) as last:
+        assert [shard["id"] for shard in await last.json()] == [whole[3].id]
+        assert not last.links
+    monkeypatch.setattr("node.services.tasks.routes.MAX_LIMIT", 2)
+    monkeypatch.setattr("node.client.client.SHARDS_A_PAGE", 2)
+    assert await client.shards(partial.id) == whole
+
+
 async def test_a_closer_look(client: Client, http: ClientSession, partial: Task) -> None:
     task = partial.id
     (run,) = await client.runs(task)
     assert (run.state, run.records.written, run.records.dead) == ("partial", 3, 1100)
     assert {shard.run for shard in await client.shards(task, run=run.id)} == {run.id}
-    assert await client.request("GET", f"/v1/tasks/{task}/shards", list[Any], query={"offset": 1000}) == []
     assert await client.shards(task, run="none") == []
     assert {error.code for error in await client.errors(task)} == {"malformed"}
     assert (await client.why(task)).reasons[0] == "it is over: partial"
