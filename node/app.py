@@ -130,7 +130,7 @@ class App:
             self.core, storage, _pace(config), send=self._send, on_notice=self._on_notice
         )
         self.driver.load(data.path)
-        data.used_by(self.version)
+        data.used_by(self.version, upgraded=False)
         raise_boot(data.path, boot - 1)  # only now: a start that is refused for a damaged log changes nothing
 
         web = await bind_http(config.http)

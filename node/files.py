@@ -3,6 +3,7 @@
 One process at a time uses a data directory. Its file `format` names the layout (log, roster, keys) and the version
 that last wrote it. A directory without this file has format 1. A version that changes the layout so that older
 versions cannot read it must raise `FORMAT`. An older version then refuses the directory and changes nothing.
+A directory gets the new format when the whole mesh is upgraded, so that a node can go back until then.
 """
 
 import fcntl
@@ -14,7 +15,8 @@ from pathlib import Path
 
 from state.storage.durable import replace_file
 
-FORMAT = 1
+FORMAT = 2
+"""Format 2 may hold the facts of protocol 2. An older version would lose the cursors in summaries of old runs."""
 FORMAT_FILE = "format"
 _FORMAT = re.compile(r"format = (?P<format>[1-9][0-9]{0,3})\nversion = (?P<version>[^\n]{1,40})\n")
 RESERVE = 32 << 20
@@ -49,17 +51,22 @@ class DataDirectory:
                 f"{path} is in use by another collect-node; give this one its own --data-dir"
             ) from None
         try:
-            require_format(path)
+            self.format = require_format(path)
         except CannotStart:
             os.close(self._fd)
             raise
 
-    def used_by(self, version: str) -> None:
-        """Record the format and version that now write this directory, so that an older version can refuse it."""
-        text = f"format = {FORMAT}\nversion = {version}\n"
+    def used_by(self, version: str, *, upgraded: bool = True) -> None:
+        """Record the format and version that now write this directory, so that an older version can refuse it.
+
+        `upgraded`: the whole mesh speaks the newest protocol. Otherwise the format stays.
+        """
+        number = FORMAT if upgraded else self.format
+        text = f"format = {number}\nversion = {version}\n"
         path = self.path / FORMAT_FILE
         if not path.exists() or path.read_text() != text:
             replace_file(path, text.encode())
+        self.format = number
 
     def free(self) -> int:
         """Bytes free on the directory's disk."""
@@ -108,11 +115,11 @@ def _unusable(path: Path, why: str) -> CannotStart:
     )
 
 
-def require_format(folder: Path) -> None:
-    """Raise CannotStart unless this version can read the directory's format."""
+def require_format(folder: Path) -> int:
+    """The directory's format. Raises CannotStart unless this version can read it."""
     path = folder / FORMAT_FILE
     if not path.exists():
-        return
+        return 1
     match = _FORMAT.fullmatch(path.read_text(errors="replace"))
     if match is None:
         raise CannotStart(
@@ -125,3 +132,4 @@ def require_format(folder: Path) -> None:
             f"version reads formats up to {FORMAT}. Nothing was changed: start {match['version']} or later, or "
             "restore the backup from before the upgrade"
         )
+    return int(match["format"])

@@ -112,6 +112,7 @@ async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         await collect(a, "tenant create sales")
         (tmp_path / "token").write_text(await collect(a, "access create anna --role admin --tenant sales"))
         await grow(mesh, 5)
+        old_format = (a.data / "format").read_text().splitlines()[0]
         async with Load(mesh, random.Random(1), seconds=90, every=8, strict=True) as load:
             for step, (node, program) in enumerate([(a, new), (b, new), (b, old), (b, new), (c, new)], 1):
                 await replace(mesh, node, program)
@@ -126,6 +127,11 @@ async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             "restore backup --identity key --plan",
         ):
             print(await collect(a, line))
+        if (a.data / "format").read_text().splitlines()[0] != old_format:
+            await a.kill()
+            a.program = old
+            print(said := (await a.refused())[1])
+            assert f"start {VERSION} or later" in said
 
 
 def test_install(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ is of no use to anybody. If it is only slow, it steps back only while most other
 work stays where it is.
 """
 
+import contextlib
 import functools
 import os
 import signal
@@ -18,7 +19,7 @@ from structlog import get_logger
 from gossip.effects import Conflict
 from gossip.identity import Boot
 from gossip.member import LIVE, Meta
-from gossip.versions import OLDEST, strangers
+from gossip.versions import OLDEST, PROTOCOL, strangers
 from node.clock import boottime, wall_ms
 from node.config.config import Config
 from node.core.machine import Core
@@ -27,7 +28,7 @@ from node.core.scheduling.eligibility import PROGRAM
 from node.execution.programs import executables
 from node.execution.roots import FolderRoots, fingerprint, shared_fingerprint
 from node.execution.secrets import Secrets
-from node.files import DataDirectory
+from node.files import FORMAT, DataDirectory
 from node.problems import refuse
 from node.runtime.driver import CoreDriver
 from node.schema import NODE_ROLES
@@ -249,6 +250,9 @@ class NodeHealth:
         now = boottime()
         if not self.compared:
             self.compared = self._has_compared(now - self._began)
+        if self.compared and self._data.format < FORMAT and self._core.protocol == PROTOCOL:
+            with contextlib.suppress(OSError):  # the next check tries again
+                self._data.used_by(self._version)
         others = [member for member in self._core.ownership.members.values() if member.id != self._core.me]
         alive = [member for member in others if member.state in LIVE]
         fit = 2 * sum(member.meta.ready for member in alive) > len(alive)

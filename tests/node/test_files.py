@@ -34,6 +34,14 @@ def test_the_format_is_written_and_read_again(tmp_path: Path) -> None:
         data.close()
 
 
+def test_the_format_rises_only_when_the_mesh_is_upgraded_and_never_falls(tmp_path: Path) -> None:
+    for upgraded, number in ((False, 1), (True, FORMAT), (False, FORMAT)):
+        data = DataDirectory(tmp_path)
+        data.used_by("1.0.0", upgraded=upgraded)
+        assert (tmp_path / "format").read_text().startswith(f"format = {number}")
+        data.close()
+
+
 def test_a_later_format_is_refused_with_the_version_to_start(tmp_path: Path) -> None:
     (tmp_path / "format").write_text(f"format = {FORMAT + 1}\nversion = 9.8.7\n")
     before = contents(tmp_path)
