@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import csv
+import itertools
 import json
 import shutil
 import subprocess
@@ -14,7 +15,9 @@ import psutil
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from redis import Redis
 
+from node.client.client import ProblemError
 from tests.connectors.programs import installed
 from tests.docs import shop
 from tests.docs.tasks import WITH_CONNECTORS, run_tasks
@@ -258,3 +261,41 @@ async def test_the_tasks_of_the_documentation(tmp_path: Path, mariadb: str, api:
         "api_key =": f'url = "{api}", api_key =',
     }
     await run_tasks(mesh, WITH_CONNECTORS, addresses)
+
+
+@pytest.mark.parametrize("victim", ["executor", "steward"])
+async def test_a_queue_loses_no_dead_letter(tmp_path: Path, redis: str, victim: str) -> None:
+    """The shard runs on another node than its steward. Every third message is bad."""
+    mesh = Mesh(tmp_path)
+    with mesh.config.open("a") as config:
+        config.write('[network]\nallow = ["127.0.0.1"]\n')
+    with Redis.from_url(redis) as server:
+        server.rpush(victim, *(json.dumps({"id": n} if n % 3 else n) for n in sorted(IDS)))
+    source = {"plugin": "redis-list", "url": redis, "key": victim}
+    async with mesh:
+        task = {**TASK, "mode": "incremental", "source": source, "placement": {"nodes": ["a"]}}
+        for name in map("t{}".format, itertools.count()):
+            made = await submit(mesh.nodes[0], {**task, "name": name, "schedule": "0 0 29 2 *"})
+            if (steward := mesh.node(str(made.steward))) is not mesh.nodes[0]:
+                break
+        async with mesh.nodes[0].client() as client:
+            await client.control(name, "run")
+        await written(mesh.nodes[0], name, 1)
+        node = steward if victim == "steward" else mesh.nodes[0]
+        await node.kill()
+        await node.start()
+
+        async with mesh.nodes[0].client() as client:
+
+            async def ended() -> bool:
+                with contextlib.suppress(ProblemError):  # the node has just started
+                    return [run.state for run in await client.runs(name)] == ["partial"]
+                return False
+
+            await until(ended, "the end of the run", 300)
+            page = await client.dead_letters(name)
+            letters = page.items
+            while page.next:
+                page = await client.dead_letters(name, cursor=page.next)
+                letters += page.items
+        check(f"redis-list, {victim} killed", stored(mesh) + [int(letter.record) for letter in letters])
