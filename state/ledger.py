@@ -88,6 +88,8 @@ class Ledger:
         self._late: dict[str, int] = {}
         """For parts that came since the last compaction: a sequence number at or after the one that brought them."""
         self._parts: dict[str, list[bytes]] = {}
+        self._checked: dict[str, int] = {}
+        """Key of a part with several specs -> hash of the value that was checked. A faulty node may overwrite it."""
 
     @property
     def batches(self) -> dict[str, Batch]:
@@ -108,7 +110,8 @@ class Ledger:
             segment = (
                 known.segment if known and known.segment in self._segments else self._open_segment(author)
             )
-            written.setdefault(segment, []).append((key, model.encode(fact)))
+            written.setdefault(segment, []).append((key, value := model.encode(fact)))
+            self._note_checked(key, value, fact)
             self._add(segment, key, fact)
             changes.append((key, fact))
             if isinstance(fact, model.Part) and len(fact.specs) == 1:
@@ -184,6 +187,7 @@ class Ledger:
             changes.append((key, fact))
             if key[0] == "b":
                 self._late[key] = envelope.seq
+                self._note_checked(key, value, fact)
         return changes
 
     def _merge(self, envelope: Envelope) -> Iterable[tuple[str, bytes]]:
@@ -231,6 +235,10 @@ class Ledger:
         self._index.add(segment, key, fact)
         if isinstance(fact, model.Part) and segment in self._segments:
             self._segments[segment].tasks += len(fact.specs)
+
+    def _note_checked(self, key: str, value: bytes, fact: model.Fact) -> None:
+        if key[0] == "b" and isinstance(fact, model.Part) and len(fact.specs) > 1:
+            self._checked[key] = hash(value)
 
     # ---- compaction
 
@@ -290,6 +298,7 @@ class Ledger:
         self.floors, self.growth = dict(self.heads), 0
 
     def _keep_only(self, kept: Mapping[str, bytes]) -> None:
+        self._checked = {key: value for key, value in self._checked.items() if key in kept}
         for key in self._places.keys() - kept.keys():
             place = self._places.pop(key)
             self._entries.pop((place.client, place.clock), None)
@@ -360,6 +369,7 @@ class Ledger:
         except UNREADABLE:
             return None
         self._kept[fact.key] = fact.value
+        self._note_checked(fact.key, fact.value, decoded)
         if fact.key[:1] in OVERWRITTEN:
             self._place(fact.key, _Place(None, fact.client, fact.clock, fact.seq))
         return fact.key, decoded
@@ -432,7 +442,7 @@ class Ledger:
         if found is None:
             holder = self._segments.get(place.segment)
             value = (holder.document.get(key) if holder is not None else None) or self._kept[key]
-            found = specs_in(key, value, self._check)
+            found = specs_in(key, value, model.unchecked if self._checked.get(key) == hash(value) else self._check)
             self._parts = {key: found}
         return found
 

@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import statistics
 import sys
 import tomllib
 from collections.abc import Iterable, Iterator
@@ -46,8 +47,13 @@ def counted() -> Iterator[Figure]:
 
 
 def compared(against: str) -> Iterator[Figure]:
-    with ratios.node_of() as ours:
-        yield _figure("a task over the calibration loop", ratios.in_turn(ours, ratios.calibration))
+    main: list[float] = []
+    with ratios.node_of(main=main) as ours:
+        whole = ratios.in_turn(ours, ratios.calibration)
+        yield _figure("a task over the calibration loop", whole)
+        alone = statistics.median(main[1:])
+        for name, part in (("main process", alone), ("workers", whole.ours - alone)):
+            yield _figure(f"the same, {name}", ratios.Ratio(part, whole.other, part / whole.other))
         if against:
             with ratios.node_of(against) as other:
                 yield _figure("a task over the other revision", ratios.in_turn(ours, other))

@@ -62,8 +62,8 @@ def of_peer(python: str, module: str, server: Server) -> float:
 
 def of_nodes(count: int, batch: int = 500) -> float:
     with rates.nodes(count, "local") as (urls, _):
-        asyncio.run(rates.run_tasks(urls, 10 * batch, batch))
-        return asyncio.run(rates.run_tasks(urls, min(200_000, 2000 * batch), batch))
+        asyncio.run(rates.run_tasks(urls, 100 * batch, batch))  # the workers have started then
+        return asyncio.run(rates.run_tasks(urls, min(400_000, 2000 * batch), batch))
 
 
 def of_single_posts() -> float:

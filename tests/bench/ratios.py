@@ -20,7 +20,7 @@ from tests.bench.rates import cpu, nodes, run_tasks
 from tests.speed.worker import Worker
 
 ROUNDS = 7
-TASKS = 10_000
+TASKS = 50_000
 ROWS = 100_000
 
 Measure = Callable[[], float]
@@ -48,7 +48,7 @@ def _timed(work: Callable[[], object], count: int) -> float:
 
 def calibration() -> float:
     """The least that any task queue in Python does: decode a task, run a coroutine for it, encode the result."""
-    lines = list(map(line, range(5 * TASKS)))
+    lines = list(map(line, range(TASKS)))
 
     async def run(text: bytes) -> bytes:
         return msgspec.json.encode({"state": "succeeded", **msgspec.json.decode(text)})
@@ -61,8 +61,11 @@ def calibration() -> float:
 
 
 @contextmanager
-def node_of(revision: str = "") -> Iterator[Measure]:
-    """Small tasks on a real node, with all its threads and workers. Without a revision: of this working tree."""
+def node_of(revision: str = "", main: list[float] | None = None) -> Iterator[Measure]:
+    """Small tasks on a real node, with all its threads and workers. Without a revision: of this working tree.
+
+    `main`: gets the seconds of the main process alone, for each round.
+    """
     with tempfile.TemporaryDirectory(prefix="bench-") as code:
         if revision:
             tree = subprocess.run(["git", "archive", revision], check=True, stdout=subprocess.PIPE)
@@ -70,8 +73,10 @@ def node_of(revision: str = "") -> Iterator[Measure]:
         with nodes(1, "local", code=code) as (urls, (process,)):
 
             def measure() -> float:
-                before = cpu(process)
+                before, alone = cpu(process), sum(process.cpu_times()[:2])
                 asyncio.run(run_tasks(urls, TASKS))
+                if main is not None:
+                    main.append((sum(process.cpu_times()[:2]) - alone) / TASKS)
                 return (cpu(process) - before) / TASKS
 
             yield measure
