@@ -18,7 +18,7 @@ also reads the class attributes below. Only `Options` is required.
     steady    bool, default True. False: a second reading may cut the source into other batches, for example by time.
               After a crash the shard then continues at the position of its sinks, without reading the last
               commit again
-    inline    bool, default False. True: shards run on the node's event loop, so the plugin must be cheap or
+    inline    bool, default False. True: shards may run on the node's event loop, so the plugin must be cheap or
               purely asynchronous. False: shards run in worker processes
     budgeted  bool, default False. True: the collector itself awaits `context.budget` before each request.
               False: the pipeline spends the rate limit, one unit a record

@@ -14,6 +14,10 @@ _ID = re.compile(rf"^([a-z0-9]{{1,{MAX_NAME}}})-([0-9a-f]{{3}})-([a-z2-7]{{13}})
 
 BATCH_LENGTH = 13
 
+_COMMON = 500
+_PLACES = [f"{place:03x}" for place in range(_COMMON)]
+"""Those of a bulk submit. Formatting them anew would be 2 % of what a small task costs."""
+
 
 class TaskId(NamedTuple):
     """slot: the slot number, which includes the region. place: index in the batch, 0 to 4095. A task that was
@@ -36,7 +40,7 @@ class TaskId(NamedTuple):
 def ids_in(slot: int, batch: str, places: Iterable[int]) -> list[str]:
     """The ids of many tasks of one batch."""
     prefix = f"{shown(slot)}-{batch}"
-    return [f"{prefix}{place:03x}" for place in places]
+    return [prefix + (_PLACES[place] if 0 <= place < _COMMON else f"{place:03x}") for place in places]
 
 
 def places_of(ids: Iterable[str]) -> list[int]:

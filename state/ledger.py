@@ -442,7 +442,9 @@ class Ledger:
         if found is None:
             holder = self._segments.get(place.segment)
             value = (holder.document.get(key) if holder is not None else None) or self._kept[key]
-            found = specs_in(key, value, model.unchecked if self._checked.get(key) == hash(value) else self._check)
+            found = specs_in(
+                key, value, model.unchecked if self._checked.get(key) == hash(value) else self._check
+            )
             self._parts = {key: found}
         return found
 

@@ -36,8 +36,8 @@ UNPARK_INTERVAL = 0.25
 UNPARK_EACH = 0.0001
 """The same for each parked item, while other nodes run bundles. The attempts then take about a fifth of the time."""
 HANDOVER_INTERVAL = 1.0
-ADOPT_AT_ONCE = 10_000
-"""Bulk tasks of new slots that are taken up between two ticks: about 40 ms. A node that took up a million at once would
+ADOPT_AT_ONCE = 5000
+"""Bulk tasks of new slots that are taken up between two ticks: about 20 ms. A node that took up a million at once would
 answer nothing for seconds, and lose its slots for that.
 """
 KEEP_DECODED = 64
