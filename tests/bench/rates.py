@@ -24,6 +24,7 @@ from examples.nodes import COMMAND, FACTS, join_token
 from node.cli.bench_tasks import ended, line
 from node.client.client import Client
 from node.runtime.health import GIVES_UP
+from sharding.slots import SLOTS
 
 COLLECT = Path(sys.executable).with_name("collect")
 PATIENCE = 120.0
@@ -205,11 +206,14 @@ async def _control(urls: Sequence[str], action: str) -> None:
 
 
 async def _work_off(urls: Sequence[str], tasks: int) -> None:
-    """The other nodes stay paused until the first node has slots again."""
+    """The tasks stay pending until the first node has its slots again."""
+    if len(urls) > 1:
+        await _control(urls, "pause")
     async with Client(urls[:1]) as client:
         async with asyncio.timeout(PATIENCE):
-            while not any(n.name == "n0" and n.ready and n.slots for n in (await client.cluster()).nodes):
-                await asyncio.sleep(0.5)
+            share = SLOTS // (len(urls) + 1)
+            while not any(n.name == "n0" and n.slots > share for n in (await client.cluster()).nodes):
+                await asyncio.sleep(0.2)
         await _control(urls, "resume")
         await _until_ended(client, tasks)
 
