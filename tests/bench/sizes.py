@@ -12,11 +12,16 @@ from pathlib import Path
 import psutil
 
 from node.client.client import Client
+from node.schema import TERMINAL
 from tests.bench.rates import nodes
-from tests.node.running import over
 
 ROUNDS = 3
-FILES = {"small": (5_000, 10, 8), "narrow": (800_000, 5, 8), "wide": (20_000, 100, 20)}
+FILES = {
+    "small": (5_000, 10, 8),
+    "narrow": (400_000, 5, 8),
+    "wide": (15_000, 100, 20),
+    "to sqlite": (80_000, 5, 8),
+}
 """Rows, columns, and the bytes of a value."""
 SIZES = {
     "default": {},
@@ -36,24 +41,30 @@ def write(path: Path, rows: int, columns: int, width: int) -> None:
 
 
 def clocks(node: psutil.Process) -> tuple[float, float]:
-    return time.monotonic(), sum(sum(each.cpu_times()[:2]) for each in (node, *node.children()))
+    return time.monotonic(), sum(sum(each.cpu_times()[:2]) for each in node.children())
 
 
 async def copy(client: Client, node: psutil.Process, name: str, size: str) -> tuple[float, float]:
-    """Seconds, and seconds of CPU."""
+    """Seconds, and the CPU seconds of the workers."""
     before = clocks(node)
-    source, sink = {"plugin": "csv", "path": f"{name}.csv"}, {"plugin": "jsonl", "path": f"out/{before[0]}"}
-    task = await over(
-        client, (await client.submit({"source": source, "sink": sink, "limits": SIZES[size]})).id
+    (folder := Path(node.cwd(), f"out-{time.monotonic_ns()}")).mkdir()
+    sink = {"plugin": "jsonl", "path": f"{folder.name}/rows"}
+    if name == "to sqlite":
+        sink |= {"plugin": "sql", "table": "copied"}
+    task = await client.submit(
+        {"source": {"plugin": "csv", "path": f"{name}.csv"}, "sink": sink, "limits": SIZES[size]}
     )
+    while task.state not in TERMINAL:
+        await asyncio.sleep(max(0.01, (time.monotonic() - before[0]) / 30))
+        task = await client.task(task.id)
     assert task.state == "succeeded", task
     after = clocks(node)
-    shutil.rmtree(Path(node.cwd(), sink["path"]))
+    shutil.rmtree(folder)
     return after[0] - before[0], after[1] - before[1]
 
 
 async def measure(url: str, node: psutil.Process) -> None:
-    print(f"{'s, CPU s':<8}", *(f"{size:>12}" for size in SIZES), sep=" | ")
+    print(f"{'s, CPU s':<9}", *(f"{size:>12}" for size in SIZES), sep=" | ")
     async with Client([url]) as client:
         for name, shape in FILES.items():
             write(Path(node.cwd(), f"{name}.csv"), *shape)
@@ -61,7 +72,7 @@ async def measure(url: str, node: psutil.Process) -> None:
             for size in [*SIZES] * ROUNDS:
                 found[size].append(await copy(client, node, name, size))
             best = ("{:6.2f}{:6.2f}".format(*map(min, *each)) for each in found.values())
-            print(f"{name:<8}", *best, sep=" | ", flush=True)
+            print(f"{name:<9}", *best, sep=" | ", flush=True)
 
 
 if __name__ == "__main__":
