@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Annotated, Any, Self, TypeVar
 
@@ -66,6 +67,8 @@ class Sqlite(Database):
         self._busy = threading.Lock()  # a cancelled statement takes a moment to end in its thread
         self._deadline = math.inf
         self._db: sqlite3.Connection | None = None
+        self._thread: ThreadPoolExecutor | None = ThreadPoolExecutor(1)
+        """In a shared pool, writers that wait for the file would leave no thread to the writer that has it."""
 
     async def connect(self) -> Self:
         if not self._writes and not self._file.is_file():
@@ -103,6 +106,7 @@ class Sqlite(Database):
 
     async def close(self) -> None:
         self._interrupt()
+        self._thread = None  # it ends after its last statement
         await asyncio.to_thread(self._close)
 
     async def tables(self, schema: str | None) -> dict[str, int | None]:  # noqa: ARG002 -- a file has one schema
@@ -178,7 +182,7 @@ class Sqlite(Database):
 
     async def _in_thread(self, work: Callable[[sqlite3.Connection], T]) -> T:
         try:
-            return await asyncio.to_thread(self._locked, work)
+            return await asyncio.get_running_loop().run_in_executor(self._thread, self._locked, work)
         except asyncio.CancelledError:
             self._interrupt()
             raise

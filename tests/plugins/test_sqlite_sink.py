@@ -1,4 +1,6 @@
+import asyncio
 import sqlite3
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -7,6 +9,7 @@ import pytest
 from plugins.api import Batch, Permanent, PositionMoved, RecordError, RunSummary, SinkContext
 from plugins.options import OptionErrors, decode
 from plugins.sql.sink import SqlSink
+from plugins.sql.sqlite import Sqlite
 from plugins.testing import FolderRoots, made_up, plugin_context
 from tests.plugins.materials import table_stored
 
@@ -238,3 +241,16 @@ async def test_a_table_without_a_key_is_of_one_task(tmp_path: Path) -> None:
     await put(await opened(tmp_path), ROWS)
     with pytest.raises(Permanent, match="to task t, so task other cannot write there"):
         await opened(tmp_path, task="other")
+
+
+async def test_waiting_writers_leave_a_thread_to_the_writer_with_the_lock(tmp_path: Path) -> None:
+    async def write() -> None:
+        db = await Sqlite(tmp_path / "a.db", "a.db", 60, writes=True).connect()
+        try:
+            async with db.transaction():
+                await db.run("CREATE TABLE IF NOT EXISTS t (n)")
+        finally:
+            await db.close()
+
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    await asyncio.gather(write(), write())
