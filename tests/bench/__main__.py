@@ -1,4 +1,4 @@
-"""Measures this working tree in about three minutes. Fails if a count or a ratio is above its limit in limits.toml."""
+"""Measures this working tree in about seven minutes. Fails if a count or a ratio is above its limit in limits.toml."""
 
 import argparse
 import asyncio

@@ -195,17 +195,17 @@ def of_runs(*counts: int, keep: int = KEEP_RUNS) -> Iterator[RunCost]:
 
 def of_files(count: int) -> float:
     """Calls of the plugins for each file of a run over so many small files."""
-    return _of_run({f"{number}.csv": f"n\n{number}\n" for number in range(count)}, count)
+    return _of_run("csv", {f"{number}.csv": f"n\n{number}\n" for number in range(count)}, count)
 
 
 def of_slices(count: int) -> float:
     """The same for each slice of a range, with a row of a kilobyte in each."""
-    text = "".join(f"{number},{'x' * 1000}\n" for number in range(count))
+    text = "".join(f'{{"n":{number:>1000}}}\n' for number in range(count))
     wanted = Range(field="n", from_=0, to=count, step=1)
-    return _of_run({"all.csv": f"n,text\n{text}"}, count, mode="range", range=wanted, ranges=((0, count),))
+    return _of_run("jsonl", {"all.jsonl": text}, count, mode="range", range=wanted, ranges=((0, count),))
 
 
-def _of_run(files: dict[str, str], records: int, **job: Any) -> float:
+def _of_run(plugin: str, files: dict[str, str], records: int, **job: Any) -> float:
     async def here(work: Callable[..., Any], *arguments: Any) -> Any:
         return work(*arguments)  # the profile sees only this thread
 
@@ -213,7 +213,7 @@ def _of_run(files: dict[str, str], records: int, **job: Any) -> float:
         for name, text in files.items():
             Path(folder, name).write_text(text)
         run = Worker(Path(folder)).run(
-            {"plugin": "csv", "path": "*.csv"}, {"plugin": "jsonl", "path": "out"}, **job
+            {"plugin": plugin, "path": f"*.{plugin}"}, {"plugin": "jsonl", "path": "out"}, **job
         )
         with (
             changed((asyncio, "to_thread", here), (os, "fsync", lambda _: None)),
