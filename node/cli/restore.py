@@ -179,8 +179,11 @@ def _chosen(
     replay: "Replay", latest: "Replay | None", patterns: Sequence[str], tenant: str | None, prefix: str
 ) -> Iterator[Found]:
     from node.backup.replay import begin_anew, overtaken, renamed
+    from sharding.ids import parse
     from state.storage.archive import packed
 
+    # A batch is restored as a whole, and goes by the id of its first task.
+    patterns = [str(task._replace(place=0)) if (task := parse(one)) else one for one in patterns]
     for original in replay.histories():
         name = original.entry.name or ""
         names = (str(original.id), name, name.partition(".")[0])
@@ -199,7 +202,7 @@ def _chosen(
         if len(data := packed(list(history.ledger.facts()))) > MAX_HISTORY:
             replay.problems.append(f"task {label}: its history has more than {MAX_HISTORY >> 20} MiB")
             continue
-        secrets = {secret for task in unfinished for secret in task.needs.secrets}
+        secrets = {secret for work in unfinished for secret in work.needs.secrets}
         yield Found(
             label,
             history.count(),

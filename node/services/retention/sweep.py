@@ -26,7 +26,7 @@ from node.services.retention.rules import RULES, Rule, rule_of
 from node.services.retention.sinks import SinkErasures, long_call
 from plugins.digits import text_of
 from plugins.erasure import Erasure
-from sharding.ids import TaskId
+from sharding.ids import TaskId, parse
 from sharding.slots import slot_in
 from state import facts as model
 from state import pieces
@@ -48,7 +48,7 @@ class Order(msgspec.Struct, kw_only=True):
     plan: bool = False
 
     def names(self, task: TaskId, tenant: str, name: str | None) -> bool:
-        """Whether it is about this task. The tasks of a bulk submit go by the id of the first."""
+        """Whether it is about this task. A pattern that fits the first id of a batch names all its tasks."""
         known = (str(task), name or "", (name or "").partition(".")[0])
         return self.tenant in (None, tenant) and any(fnmatchcase(one, self.task or "*") for one in known)
 
@@ -120,16 +120,22 @@ class Sweeps:
     async def here(self, slots: list[int], order: Order) -> AsyncIterator[Deletion]:
         """Tells of the batches in which it found something, and of all that the order names."""
         rules = self._host.settings.all(RULES)
-        for task, tenant, name in self._batches(slots) if rules or order.field else ():
+        only = parse(order.task or "")
+        for first, tenant, name in self._batches(slots) if rules or order.field else ():
             await asyncio.sleep(0)
+            task = first._replace(place=only.place) if only else first
             rule = Rule() if order.field else rule_of(rules, tenant, name)
-            if rule is None or not order.names(task, tenant, name):
+            if (
+                rule is None
+                or not order.names(task, tenant, name)
+                or (only and not self._readers(task, order))
+            ):
                 continue
             done = Deletion(task=str(task), name=name, tenant=tenant, plan=order.plan or rule.plan)
             try:
                 await self._sweep(task, rule, order, done)
-                if rule.tasks and not (name and rule is rules.get(tenant) and self._adds(task)):
-                    await self._tasks(task, _since(rule.tasks), done)
+                if rule.tasks and not (name and rule is rules.get(tenant) and self._adds(task, order)):
+                    await self._tasks(task, order, _since(rule.tasks), done)
             except Refused as refused:
                 done.problem = refused.problem.detail
             except (Rotten, OSError) as error:
@@ -153,11 +159,13 @@ class Sweeps:
             }
             yield from ((TaskId(slot, batch, 0), *owner) for batch, owner in found.items())
 
-    def _readers(self, first: TaskId, *, plain: bool = True) -> list[TaskReader]:
-        """The tasks of a batch, as they are now. `plain`: also those that have ended without incident."""
+    def _readers(self, first: TaskId, order: Order, *, plain: bool = True) -> list[TaskReader]:
+        """The tasks of a batch that the order names. `plain`: also those that have ended without incident."""
         ledger = self._compactor.read(first.slot, first.batch) or self._core.replicator.ledger(first.slot)
         entry = ledger.batches.get(first.batch)
         places = [] if entry is None else [place for place in entry.present if plain or place in entry.tasks]
+        if only := parse(order.task or ""):
+            places = [place for place in places if place == only.place]
         return [TaskReader(self._core, first._replace(place=place), wall_ms(), ledger) for place in places]
 
     async def _sweep(self, first: TaskId, rule: Rule, order: Order, done: Deletion) -> None:
@@ -166,11 +174,11 @@ class Sweeps:
             before=instant(_since(rule.records)) if rule.records else "",
         )  # fmt: skip
         if erasure.field or rule.dead_letters:
-            for reader in self._readers(first, plain=bool(erasure.field)):
+            for reader in self._readers(first, order, plain=bool(erasure.field)):
                 await self._letters(reader, erasure, _since(rule.dead_letters), done)
                 if erasure.field and any(sink["plugin"] != "discard" for sink in reader.effective.spec.sink):
                     await self._records(reader, erasure, done)
-        for reader in self._readers(first, plain=False) if rule.runs else ():
+        for reader in self._readers(first, order, plain=False) if rule.runs else ():
             if len(reader.facts.runs) > 1:
                 await self._runs(reader.id, _since(rule.runs), done)
 
@@ -185,9 +193,9 @@ class Sweeps:
             await self._write(reader.id.slot, *facts)
         done.runs += len(names)
 
-    def _adds(self, first: TaskId) -> bool:
+    def _adds(self, first: TaskId, order: Order) -> bool:
         """Whether its runs add to each other. After a deletion, its next submit would replace all their records."""
-        return any(reader.effective.spec.mode != "full" for reader in self._readers(first))
+        return any(reader.effective.spec.mode != "full" for reader in self._readers(first, order))
 
     async def _records(self, reader: TaskReader, erasure: Erasure, done: Deletion) -> None:
         if erasure.before and reader.desired.deleted:  # it may have moved to a mesh with other rules
@@ -224,7 +232,7 @@ class Sweeps:
             await self._write(task.slot, (task.batch, key, Cleared(some, erased=True)))
         done.dead_letters += len(ids)
 
-    async def _tasks(self, first: TaskId, since_ms: int, done: Deletion) -> None:
+    async def _tasks(self, first: TaskId, order: Order, since_ms: int, done: Deletion) -> None:
         slot, batch, _ = first
         ledger = self._core.replicator.ledger(slot)
         end = (
@@ -234,7 +242,7 @@ class Sweeps:
         )
         if end is None or not end.states or end.ended_ms >= since_ms:
             return
-        places = [reader.id.place for reader in self._readers(first) if not reader.desired.deleted]
+        places = [reader.id.place for reader in self._readers(first, order) if not reader.desired.deleted]
         if not done.plan:
             self._compactor.unarchive(slot, batch)
             writer, key = self._core.writer, uuid.uuid4().hex

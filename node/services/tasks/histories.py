@@ -97,7 +97,9 @@ class Histories:
             raise refuse(404, "not-found", "there is no such task")
         if history.entry.count > 1:
             raise refuse(
-                409, "bulk", "the task is one of a bulk submit; cancel it, and submit it to the other mesh"
+                409,
+                "bulk",
+                "the task is stored in bulk with others; cancel it, and submit it to the other mesh",
             )
         if len(data := packed(list(history.ledger.facts()))) > MAX_HISTORY:
             raise refuse(

@@ -1,5 +1,6 @@
 """Retention and erasure, as a user types them."""
 
+import asyncio
 import json
 import sqlite3
 import zlib
@@ -13,7 +14,7 @@ from node.app import App
 from node.cli.failures import FAILED, PARTLY, USAGE
 from node.client.client import Client
 from tests.node.backup.conftest import Terminal
-from tests.node.running import local_config, over, ready
+from tests.node.running import RunningNode, local_config, over, ready
 from tests.node.transport.kit import until
 
 LINES = """\
@@ -56,6 +57,29 @@ def test_a_person_is_erased(collect: Terminal) -> None:
     collect("backup drill")
     collect("move people --to far")
     assert counts(collect.json("erase who ann joanna --task people --plan --context far")) == [(0, 0, 1)]
+
+
+def test_an_id_names_one_of_the_tasks_that_arrived_together(collect: Terminal, lab: RunningNode) -> None:
+    async def submit() -> list[str]:
+        specs = (task(collect.root, name) | {"name": None, "tenant": "pair"} for name in ("left", "right"))
+        call, me = lab.app.driver.rpc.call, lab.app.core.me
+        answers = await asyncio.gather(
+            *(call(me, "create", {"task": one, "key": None}, timeout=30) for one in specs)
+        )
+        async with Client([lab.url]) as client:
+            return [(await over(client, answer[0])).id for answer in answers]
+
+    left, right = lab.run(submit())
+    assert left[:-3] == right[:-3]
+    for one, who in ((left, "ann"), (right, "bob")):
+        assert [found["task"] for found in collect.json(f"erase who {who} --task {one} --yes")] == [one]
+    assert (collect.published("left"), collect.published("right")) == ([1, 2], [0, 2])
+    collect("backup drill")
+    collect(f"restore backup --identity key --task {right} --yes --context far")
+    collect('config set retention.pair {tasks="1ms"}')
+    assert counts(collect.json(f"retention --task {left}")) == [(1, 0, 0)]
+    assert counts(collect.json("retention --tenant pair")) == [(1, 0, 0)]
+    collect("config unset retention.pair")
 
 
 def test_an_isolated_tenant_erases_its_own_records_and_moves_with_its_settings(collect: Terminal) -> None:
