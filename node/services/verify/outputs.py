@@ -272,13 +272,17 @@ def _folder_of(sink: PluginTable, spec: TaskSpec) -> str:
 
 
 def _written(reader: TaskReader) -> dict[str, int]:
-    """run -> records that the ledger counts, of the runs whose count stands for what was published."""
+    """run -> records that the ledger counts, of the runs whose count stands for what was published.
+
+    Pruned runs count together, under an empty name.
+    """
     origins = {
         known.origin
         for facts in reader.facts.runs.values()
         if (known := merge.run_fact(facts.facts)) is not None and known.origin
     }
-    return {
+    pruned = {"": summary.totals.written} if (summary := merge.fullest(reader.facts)) else {}
+    return pruned | {
         run.id: run.records.written
         for run in reader.runs()
         if run.state in ("succeeded", "partial") and run.id not in origins

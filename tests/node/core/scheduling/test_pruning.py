@@ -9,6 +9,8 @@ from gossip.member import State
 from node.core.history import History
 from node.core.protocol.jobs import DeadLetter
 from node.core.scheduling import pruning
+from node.services.verify.findings import of_folder
+from node.services.verify.outputs import _written
 from state import merge
 from state.snapshot import Kept
 from tests.bench import counts
@@ -62,6 +64,14 @@ def test_a_pruned_task_means_the_same_as_a_whole_one(mode: dict[str, Any]) -> No
     assert kept == runs[-4:]
     assert told is not None
     assert (sum(told.runs.values()), told.records.written) == (36, sum(one.records.written for one in runs))
+
+
+def test_verify_checks_a_folder_that_only_pruned_runs_have_filled() -> None:
+    desk, task = scheduled(**RANGE)
+    for number in range(10):
+        run(desk, number, written=int(number == 0))
+    told = {"id": task, "mode": "range", "gaps": [], "written": _written(desk.reader(task))}
+    assert of_folder(told, "a", {"folder": "out", "runs": {}, "problems": [("part", "", "is missing")]})
 
 
 def test_size_and_calls_stay_flat() -> None:
