@@ -10,6 +10,7 @@ import contextlib
 import errno
 import re
 import traceback
+import zlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -39,7 +40,7 @@ GRACE = 10.0
 UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
 """What the encoding of a report raises if a plugin has put something strange into it."""
 MOST_SHARDS = 120_000
-LARGEST_PLAN = 24 << 20
+LARGEST_PLAN, LARGEST_COMPRESSED = 24 << 20, 7 << 20
 """Bytes. Plan and history of a larger run would not fit into a message between nodes."""
 LONGEST_WARMING = 60.0
 """Seconds."""
@@ -294,11 +295,16 @@ def refusal(job: Job, error: BaseException, secrets: Sequence[str] = ()) -> Repo
     )
 
 
+def _fits(plan: bytes) -> bool:
+    return len(plan) <= LARGEST_PLAN and len(zlib.compress(plan, 1)) <= LARGEST_COMPRESSED
+
+
 def _check(plans: Sequence[ShardPlan]) -> None:
-    if len(plans) > MOST_SHARDS or len(msgspec.msgpack.encode(plans, enc_hook=repr)) > LARGEST_PLAN:
+    if len(plans) > MOST_SHARDS or not _fits(msgspec.msgpack.encode(plans, enc_hook=repr)):
         raise Permanent(
             f"the plan of {len(plans):,} shards is too large: at most {MOST_SHARDS:,} shards and "
-            f"{LARGEST_PLAN >> 20} MiB; lower limits.shards, choose a larger step, or divide the source among tasks",
+            f"{LARGEST_PLAN >> 20} MiB, or {LARGEST_COMPRESSED >> 20} MiB when compressed; "
+            "lower limits.shards, choose a larger step, or divide the source among tasks",
             code="plan",
         )
     keys = [plan.key for plan in plans]
