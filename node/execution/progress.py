@@ -116,7 +116,6 @@ class Progress:
         """Count a batch that the sinks have taken."""
         self._live.written += written
         self._live.skipped += skipped
-        self._live.dead = self.letters.made
 
     def open_letters(self) -> list[DeadLetter]:
         """Those of uncommitted batches."""

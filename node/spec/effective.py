@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from node.schema import Expect, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
+from node.schema import Errors, Expect, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
 from plugins import ordering
 from state.coverage import Interval, gaps
 from state.facts import Fact, Part, Wish
@@ -27,6 +27,7 @@ class Brief(msgspec.Struct):
     mode: str = "full"
     placement: dict[str, Any] | None = None
     expect: Expect = Expect()
+    errors: Errors = Errors()
     transform: tuple[dict[str, Any], ...] = ()
 
 
@@ -82,6 +83,7 @@ def bulk_kind(specs: list[bytes]) -> Kind | None:
         and spec.mode == "full"
         and spec.placement == PlacementSpec()
         and spec.expect == Expect()
+        and spec.errors.max == Errors().max
         and b'"secret"' not in text
         and b'"program"' not in text
         and b'"on_partition"' not in text  # the default is left out of the spec

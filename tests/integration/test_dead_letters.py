@@ -31,11 +31,16 @@ class UnsteadySource(SteadySource):
         return super().collect(context)
 
 
+class ShardedSource(UnsteadySource):
+    sharded = True
+
+
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     registry = Registry()
     registry.add("collector", "steady", SteadySource)
     registry.add("collector", "unsteady", UnsteadySource)
+    registry.add("collector", "sharded", ShardedSource)
     registry.add("sink", "memory", MemorySink)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Registry, "installed", lambda: registry)
@@ -59,21 +64,21 @@ def store() -> Store:
 
 
 def fail_once(store: Store, step: str) -> None:
-    def before(reached: str, _: object) -> None:
-        if reached == step and step not in store.events:
+    def before(reached: str, position: object) -> None:
+        if reached == step and position == 6 and step not in store.events:
             store.events.append(step)
             raise Retryable("the attempt ends here")
 
     store.before = before
 
 
-async def submit(client: Client, plugin: str, *, attempts: int = 2, room: int = 100) -> str:
+async def submit(client: Client, plugin: str, *, attempts: int = 2, room: int = 100, **more: Any) -> str:
     task = {
         "source": {"plugin": plugin, "total": 6, "size": 2, "bad": [2]},
         "sink": {"plugin": "memory", "store": "letters", "refuse": [4], "room": room},
         "retry": {"strategy": "fixed", "delay": 0.01, "attempts": attempts},
     }
-    return (await client.submit(task)).id
+    return (await client.submit(task | more)).id
 
 
 async def check(client: Client, task: str, store: Store) -> None:
@@ -90,6 +95,23 @@ async def check(client: Client, task: str, store: Store) -> None:
 async def test_an_attempt_ends_at_its_commit(client: Client, store: Store, plugin: str, step: str) -> None:
     fail_once(store, step)
     await check(client, await submit(client, plugin), store)
+
+
+async def test_a_planned_run_counts_letters_that_were_not_reported(client: Client, store: Store) -> None:
+    fail_once(store, "committed")
+    await check(client, await submit(client, "sharded", limits={"shards": 1}), store)
+
+
+@pytest.mark.parametrize("step", ["commit", "committed"])
+async def test_letters_that_are_found_again_count_once(client: Client, store: Store, step: str) -> None:
+    fail_once(store, step)
+    await check(client, await submit(client, "steady", errors={"max": 2}), store)
+
+
+@pytest.mark.usefixtures("store")
+async def test_a_simple_task_obeys_its_limit_of_letters(client: Client) -> None:
+    ended = await over(client, await submit(client, "steady", errors={"max": 1}))
+    assert ended.state == "failed"
 
 
 async def test_a_run_fails_at_its_commit_and_is_retried(client: Client, store: Store) -> None:

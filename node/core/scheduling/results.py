@@ -410,7 +410,7 @@ def _count_unreported(work: LiveTask, run: LiveRun) -> None:
     """Count the dead letters of attempts that ended between a commit and its report."""
     for key, count in Counter(letter.shard for letter in stored(work.facts, run.name)).items():
         if (shard := run.shards.get(key)) and (missing := count - shard.totals.dead) > 0:
-            shard.totals = shard.totals.plus(Totals(read=missing, dead=missing))
+            run.shards.add(Totals(read=missing, dead=missing))
 
 
 def _failure(run: LiveRun) -> str:

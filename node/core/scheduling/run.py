@@ -185,6 +185,9 @@ class Shards(dict[str, LiveShard]):
         running = [shard.totals for shard in self.begun()]
         return functools.reduce(Totals.plus, running, self._ended)
 
+    def add(self, unreported: Totals) -> None:
+        self._ended = self._ended.plus(unreported)
+
     def weight_done(self) -> float:
         running = sum(weight_before(shard.plan, shard.reached or shard.position) for shard in self.begun())
         return self._succeeded + running

@@ -177,7 +177,7 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int) -> Job
         plan=None if shard is run.step or run.solo else _shard_plan(shard.plan),
         resume=shard.position,
         rate=shard.rate,
-        dead_budget=max(0, spec.errors.max - run.with_letters) if spec.errors.dead_letters else 0,
+        dead_budget=max(0, spec.errors.max - _reported_letters(run)) if spec.errors.dead_letters else 0,
         letters=records(run.request, work.facts) if run.request.kind == "letters" else (),
         passed=passed(run.request, work.facts) if run.request.kind == "letters" else (),
         shards=run.finished() if publishes else (),
@@ -193,6 +193,11 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int) -> Job
         if _plans_more(run, shard)
         else {},
     )
+
+
+def _reported_letters(run: LiveRun) -> int:
+    """The ledger may have more letters than the checkpoints include. The next attempt finds and counts those again."""
+    return run.with_letters and min(run.with_letters, run.totals().dead)
 
 
 def _with_rate_key(effective: Effective, key: str | None, rate: float | None) -> bytes:

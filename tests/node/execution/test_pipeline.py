@@ -460,6 +460,15 @@ async def test_a_commit_beside_that_fails_ends_the_wait(bench: Bench, store: Sto
     assert (bench.reports[-1].state, bench.reports[-1].code) == ("failed", "disk-full")
 
 
+async def test_progress_counts_only_committed_letters(bench: Bench, store: Stores) -> None:
+    """If the node dies, the next attempt adds its own letters to this count."""
+    sink, _ = store()
+    bench.cadence = Cadence(commit_seconds=600, report_seconds=0)
+    await bench.duty(job({"total": 4, "size": 2, "bad": [1]}, sink)).run()
+    assert {report.counts.dead for report in bench.reports if report.position is None} == {0}
+    assert bench.reports[-1].counts.dead == 1
+
+
 async def test_a_foreign_cancellation_is_not_swallowed(bench: Bench, store: Stores) -> None:
     sink, held = store()
     duty = bench.duty(job({"total": 9, "hang_at": 0}, sink))
