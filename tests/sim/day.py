@@ -13,6 +13,7 @@ from node.client.connection import ROUNDS, TIMEOUT, pause_after
 from node.core.user_facts import group
 from sharding.slots import LOCAL
 from tests.sim import faults
+from tests.sim.disk import Name
 from tests.sim.model import spec
 from tests.sim.node import SimNode
 from tests.sim.run import cheap_processes, tune
@@ -28,9 +29,21 @@ LOOK = 0.05
 
 
 class Direct(Workload):
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._answered: set[Name] = set()
+
     def forwarded(self, node: SimNode, slot: int) -> SimNode | None:
         """Each of three nodes is a replica, so it writes itself."""
         return node
+
+    def _acknowledged(self, names: list[Name], level: int) -> None:
+        super()._acknowledged(names, level)
+        self._answered.update(names)
+
+    def answered(self, task: Submitted) -> bool:
+        """Whether its last write has an answer. That may be a refusal, because the disk is full."""
+        return task.names[-1] in self._answered
 
 
 class Outcome(NamedTuple):
@@ -45,6 +58,8 @@ class Outcome(NamedTuple):
 class Request:
     def __init__(self, world: World, key: str) -> None:
         self._world, self._key, self._began = world, key, world.clock.now
+        assert isinstance(world.workload, Direct)
+        self._workload = world.workload
         raw = spec(1, sharded=False, secret=False, name=key)
         (self._group,) = group([raw], tenant=FIRST, key=key, region=LOCAL, slots=world.slots)
         self._task = Submitted(self._group.ids[0], self._group.slot, self._group.batch, 0, raw, FIRST)
@@ -69,7 +84,7 @@ class Request:
         """A frozen node reads the request when it thaws. The connection to a node breaks when it dies."""
         world, node = self._world, self._nodes[place]
         takes = not sent and _state(node) == "up"
-        refuses = not sent and _state(node) not in ("up", "frozen")
+        refuses = self._workload.answered(self._task) if sent else _state(node) not in ("up", "frozen")
         if self._task.acked or (takes and world.workload.entry(node, self._task)):
             self._end(answered=True)
         elif refuses or node.life != life or world.clock.now >= until:
