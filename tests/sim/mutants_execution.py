@@ -6,6 +6,7 @@ from typing import Any
 
 from gossip.member import State
 from node.core import user_facts
+from node.core.protocol.jobs import Counts
 from node.core.scheduling import state as table
 from node.core.scheduling import steward as handing
 from node.core.scheduling.executor import Executor
@@ -187,19 +188,13 @@ def members_leave_a_bundle_without_a_lease() -> list[Change]:
 
 
 @planted
-def successes_of_a_bundle_are_said_once() -> list[Change]:
-    """If the report of a bundle is lost, it is not repeated."""
-    return [(Executor, "_own_report", lambda self, key: None)]
-
-
-@planted
-def one_member_ends_its_whole_bundle() -> list[Change]:
-    """When a member succeeds, all members of its bundle count as succeeded."""
+def a_dissolved_bundle_has_succeeded() -> list[Change]:
+    """The members that leave a bundle count as succeeded."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def report_bundle(self: Executor, report: Any, now: float) -> Any:
-            for _, keys in report.done:
-                keys[:] = report.bundle.specs
+            if report.last and not report.done:
+                report.done.append((Counts(), list(report.bundle.specs)))
             return real(self, report, now)
 
         return report_bundle

@@ -220,9 +220,9 @@ class Workload:
 
     # ---- control
 
-    def control(self) -> None:
+    def control(self, among: list[Submitted] | None = None) -> None:
         """Pause, resume, cancel, delete or re-prioritise a task through a node that holds it."""
-        known = [task for task in self.tasks if task.acked and not task.excused]
+        known = [task for task in among or self.tasks if task.acked and not task.excused]
         if not known:
             return
         task = self.rng.choice(known)

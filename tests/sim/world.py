@@ -37,6 +37,8 @@ from tests.sim.workload import Submitted, Workload
 
 SLOTS = 32
 SIZES = (5, 5, 5, 5, 6, 7)
+BUNDLES = 9
+"""Worlds whose seed ends with this digit have many bundles."""
 OWNERSHIP = structs.replace(OwnershipConfig.local(), region_takeover=10.0)
 MESSAGES = 500
 """A second and node at most, in the mean; about 60 are usual. More: nodes excite each other."""
@@ -139,6 +141,8 @@ class World:
         for _ in range(self.rng.randint(0, 2)):
             self.workload.submit()
         self.workload.maybe_burst(0.005)
+        if self.seed % 10 == BUNDLES and self.rng.random() < 0.15:
+            self._disturb_bundles()
         if self.rng.random() < 0.1:
             self.workload.submit_again()
         if self.rng.random() < 0.3:
@@ -151,6 +155,15 @@ class World:
         if self.rng.random() < 0.1:
             checkers.copies_are_kept(self)
         self.clock.run_for(self.rng.uniform(0.3, 1.1))
+
+    def _disturb_bundles(self) -> None:
+        """A burst of small tasks. While its bundles run, users control some members, and a fault may strike."""
+        tasks = self.workload.burst()
+        self.clock.run_for(0.1)
+        for _ in range(3):
+            self.workload.control(tasks[:8])
+        if self.rng.random() < 0.5:
+            self.troubles.strike()
 
     def heal(self) -> None:
         """End of the safety phase: everything is up, connected and calm."""
