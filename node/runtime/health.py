@@ -154,6 +154,7 @@ class NodeHealth:
             else (False, fingerprint(folder))
             for name, folder in roots.folders().items()
         }
+        registry.versions()  # imports all plugins now; later that would hold up the first answers
         self._began = boottime()
         self.compared = False
         self.loop_lag = 0.0

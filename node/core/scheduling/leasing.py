@@ -32,6 +32,8 @@ MAX_TURNS = 400
 """Items served in one call of `pump`, to keep the call short. The next event continues."""
 MAX_UNITS = 500
 """Jobs leased in one call of `pump`, for the same reason: about 5 ms."""
+READ_UNITS = 25
+"""Reading the specs of a bulk group costs as much as so many leases, also if no node can take it."""
 LOST_AFTER = 5.0
 """Seconds after which a job is leased again if its executor does not have it."""
 
@@ -197,7 +199,8 @@ class Leasing:
             )
             if item is None:
                 return
-            given += self._serve(item)
+            unread = isinstance(item, BulkGroup) and item.needs is None
+            given += self._serve(item) or READ_UNITS * unread
             if given >= MAX_UNITS:
                 return
 
