@@ -35,6 +35,8 @@ LINE = re.compile(r"^(?P<name>\S.*?) {2,}(?P<value>.+)$", re.MULTILINE)
 QUIET = 0.3
 """Cores that other programs may use during a measurement."""
 CONNECTIONS = 4
+FASTEST = 200_000
+"""Tasks a second that no mesh here reaches. Asking for the end any sooner would only slow the nodes down."""
 
 Row = tuple[str, str, str, str]
 """what was measured, the rate or the cost, the latency of control, the mark"""
@@ -132,7 +134,7 @@ async def _submit(urls: Sequence[str], tasks: int, batch: int) -> float:
 async def _until_ended(client: Client, tasks: int) -> None:
     async with asyncio.timeout(5 * PATIENCE):
         while ended(cluster := await client.cluster()) < tasks:
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(max(0.1, (tasks - ended(cluster)) / FASTEST))
     assert cluster.tasks["succeeded"] == tasks
 
 
