@@ -182,7 +182,8 @@ def _everywhere(values: frozenset[str]) -> re.Pattern[str]:
 
 def _forms(value: str) -> Iterator[str]:
     address = {quote(value), quote(value, safe=""), quote_plus(value)}
-    for form in {value, *address, json.dumps(value)[1:-1], repr(value)[1:-1]}:
+    quoted = (json.dumps(value), json.dumps(value, ensure_ascii=False), repr(value))
+    for form in {value, *address, *(text[1:-1] for text in quoted)}:
         yield f"(?i:{re.escape(form)})" if len(form) > TELLING else re.escape(form)
     data = value.encode("utf-8", "surrogatepass")
     for before in range(3):  # bytes before the value within its Base64 group of three

@@ -98,6 +98,11 @@ def test_a_secret_is_known_in_the_forms_in_which_servers_give_it_back(said: str)
     assert found.endswith("; go away")
 
 
+def test_a_secret_is_known_in_json_that_escapes_only_its_quotes() -> None:
+    value = 'Größe"17'
+    assert scrub(json.dumps([value], ensure_ascii=False), {value}) == f'["{MASK}"]'
+
+
 def test_the_beginning_of_a_secret_that_was_cut_is_taken_out() -> None:
     for length in range(4, len(VALUE)):
         assert scrub(f"bad key {VALUE[:length]}", {VALUE}) == f"bad key {MASK}"
