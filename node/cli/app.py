@@ -189,7 +189,8 @@ def _command_first(argv: Sequence[str]) -> list[str]:
         return list(argv)
     for at, word in enumerate(argv):
         if word in COMMANDS or word in GROUPS:
-            after = at + (2 if word in GROUPS and argv[at + 1 : at + 2][0] in GROUPS[word][1] else 1)
+            following = argv[at + 1] if at + 1 < len(argv) else None
+            after = at + (2 if word in GROUPS and following in GROUPS[word][1] else 1)
             return [*argv[at:after], *argv[:at], *argv[after:]]
     return list(argv)
 

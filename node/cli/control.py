@@ -15,10 +15,9 @@ from cyclopts import Parameter
 
 from node.cli.failures import FAILED, OK, USAGE, Failure, problem_text, refusal_code
 from node.cli.output import Format, table
-from node.cli.session import DEFAULT, Endpoint, Flag, Ids, Many, Output, call, exit_code
+from node.cli.session import DEFAULT, Endpoint, Flag, Ids, Many, Output, call, exit_code, seconds_of
 from node.cli.show import Ending, emit_tasks, task_line
 from node.schema import Task
-from node.spec.units import duration
 from state.portions import in_portions
 
 if TYPE_CHECKING:
@@ -158,8 +157,8 @@ def retry(
     arguments = {
         "strategy": strategy,
         "attempts": attempts,
-        "delay": _seconds("--delay", delay),
-        "max_delay": _seconds("--max-delay", max_delay),
+        "delay": None if delay is None else seconds_of("--delay", delay),
+        "max_delay": None if max_delay is None else seconds_of("--max-delay", max_delay),
         **_letters(dead_letters, file, code, letter),
     }
     given = {name: value for name, value in arguments.items() if value is not None}
@@ -278,13 +277,6 @@ def _matching(selection: Selection, request: Request) -> int:
     )
     print(f"{action}: applied to {count:,} tasks")
     return OK
-
-
-def _seconds(flag: str, text: str | None) -> float | None:
-    try:
-        return None if text is None else duration(text)
-    except ValueError as error:
-        raise Failure(f"{flag}: {error}", USAGE) from None
 
 
 def _letters(

@@ -6,12 +6,12 @@ from urllib.parse import quote
 
 from cyclopts import Parameter
 
-from node.cli.failures import OK, USAGE, Failure
+from node.cli.failures import OK
 from node.cli.output import emit
-from node.cli.session import DEFAULT, Endpoint, Output, call
+from node.cli.session import DEFAULT, Endpoint, Output, call, seconds_of
 from node.client.client import Client, ProblemError, encode
 from node.client.resources import Allocation, ResourceUse
-from node.spec.units import duration, duration_text
+from node.spec.units import duration_text
 
 Key = Annotated[str, Parameter(name="key", help="The rate_key of the target.")]
 Holder = Annotated[str, Parameter(name="holder", help="Your name for the permit.")]
@@ -50,16 +50,13 @@ def allocate(
         ttl: How long to hold the permit, from 1s to 1d.
         wait: How long to wait for it.
     """
-    try:
-        end = time.monotonic() + duration(wait)
-    except ValueError as error:
-        raise Failure(f"--wait: {error}", USAGE) from None
-    path, query = _path(key, holder), {"tenant": tenant}
+    end = time.monotonic() + seconds_of("--wait", wait)
+    query, body = {"tenant": tenant}, encode({"ttl": seconds_of("--ttl", ttl)})
 
     async def ask(client: Client) -> Allocation:
         while True:
             try:
-                return await client.request("PUT", path, Allocation, query=query, body=encode({"ttl": ttl}))
+                return await client.request("PUT", _path(key, holder), Allocation, query=query, body=body)
             except ProblemError as error:
                 if error.problem.status != 409 or time.monotonic() > end:
                     raise

@@ -68,6 +68,19 @@ def call(endpoint: Endpoint, work: Callable[["Client"], Awaitable[T]], *, timeou
     except Unreachable as error:
         remedy = "is a node running? start one with `collect-node`, or name one with --url"
         raise Failure(f"{error}\n  {remedy}", UNREACHABLE) from None
+    except UnicodeEncodeError as error:
+        text = f"{error.object[:80]!a} is not {error.encoding.upper()}; set your terminal to UTF-8"
+        raise Failure(text, USAGE) from None
+
+
+def seconds_of(flag: str, text: str) -> float:
+    """The value of an option that takes a duration, or a number of seconds. Raises Failure."""
+    from node.spec.units import duration
+
+    try:
+        return duration(float(text) if text.replace(".", "", 1).isdecimal() else text)
+    except ValueError as error:
+        raise Failure(f"{flag}: {error}", USAGE) from None
 
 
 def exit_code(failures: Sequence[object], total: int) -> int:

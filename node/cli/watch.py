@@ -9,9 +9,8 @@ from time import monotonic
 from typing import TYPE_CHECKING, Literal, Protocol
 
 from node.cli.failures import FAILED, OK, PARTLY, USAGE, Failure, clean, problem_text
-from node.cli.session import DEFAULT, Endpoint, Ids, Ref, Tenant, call
+from node.cli.session import DEFAULT, Endpoint, Ids, Ref, Tenant, call, seconds_of
 from node.schema import TERMINAL, Task
-from node.spec.units import duration
 
 if TYPE_CHECKING:
     from node.client.client import Client
@@ -65,7 +64,7 @@ def wait(
         until: The state to wait for.
         timeout: The longest wait, such as 60s or 5m. Without it there is no limit.
     """
-    limit = _limit(timeout)
+    limit = None if timeout is None else seconds_of("--timeout", timeout)
     task = call(endpoint, lambda client: _wait(client, ref, until, limit, tenant))
     print(f"{task.id} {task.state}{f': {clean(task.reason)}' if task.reason else ''}")
     return OK if task.state == until else PARTLY if task.state == "partial" else FAILED
@@ -122,13 +121,6 @@ async def _wait(client: "Client", ref: str, until: str, limit: float | None, ten
         if limit is not None and monotonic() - start >= limit:
             raise Failure(f"{task.id} is {task.state}, not {until}, after {limit:g} s")
         await asyncio.sleep(POLL if limit is None else min(POLL, max(0.0, limit - (monotonic() - start))))
-
-
-def _limit(text: str | None) -> float | None:
-    try:
-        return None if text is None else float(text) if text.replace(".", "", 1).isdigit() else duration(text)
-    except ValueError as error:
-        raise Failure(f"--timeout: {error}", USAGE) from None
 
 
 def label(task: Task) -> str:

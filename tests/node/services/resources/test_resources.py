@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from node.cli.app import run
-from node.cli.failures import OK
+from node.cli.failures import OK, USAGE
 from node.client.client import Client, ProblemError, encode
 from node.client.resources import Allocation, ResourceUse
 from node.execution.shared_rate import TenantResources
@@ -64,6 +64,23 @@ async def test_a_plugin_waits_for_the_permit_of_a_command(
     assert await asyncio.to_thread(run, ["resources", "release", "db", "dump"]) == OK
     assert [(use["used"], use["holders"]) for use in await inside if use["name"] == "db"] == [(1, [])]
     assert (await uses(client))["concurrency.db"].used == 0
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "said"),
+    [
+        ("resources", OK, "concurrency.typed"),
+        ("resources allocate typed a --ttl 90 --wait 0", OK, "for 90 s"),
+        ("resources allocate typed a --ttl long", USAGE, "--ttl: 'long' is not a duration"),
+        ("resources release typed gr\udcf6sse", USAGE, "is not UTF-8"),
+    ],
+)
+async def test_what_people_type(
+    client: Client, capsys: pytest.CaptureFixture[str], line: str, code: int, said: str
+) -> None:
+    await configure(client, "concurrency.typed", {"max": 1})
+    assert await asyncio.to_thread(run, ["--url", client.urls[0], *line.split()]) == code
+    assert said in "".join(capsys.readouterr())
 
 
 async def test_a_permit_expires(client: Client) -> None:
