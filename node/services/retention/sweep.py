@@ -259,7 +259,7 @@ class Sweeps:
 
 def _since(kept: float | None) -> int:
     """What is older than this time is deleted."""
-    return 0 if kept is None else max(0, wall_ms() - int(kept * 1000))
+    return 0 if kept is None else int(max(0, wall_ms() - kept * 1000))
 
 
 def _holds(letter: Letter, erasure: Erasure, *, renames: bool) -> bool:

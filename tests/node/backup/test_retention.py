@@ -102,8 +102,9 @@ def test_a_rule_deletes_the_audit_entries_of_its_tenant(collect: Terminal) -> No
         collect(f"tenant create {tenant}")
         Path("token").write_text(collect(f"access create {tenant} --role admin --tenant {tenant}"))
         collect("retention --token-file token")
-    collect('config set retention.brief {audit="1d"}')
-    assert collect.json("retention --tenant brief") == []
+    for long in ('"1d"', "1e308"):
+        collect(f"config set retention.brief {{audit={long}}}")
+        assert collect.json("retention --tenant brief") == []
     collect('config set retention.brief {audit="1ms"}')
     assert collect.json("retention --token-file token") == []
     for flag in ("--plan", ""):
