@@ -33,7 +33,8 @@ class Warming(Service):
         table, latest, now_ms = self.host.core.table, boottime() + AHEAD, wall_ms()
         for work in table.tasks.values():
             waits = work.run is None and work.wake_at <= latest and work.scheduled and not work.desired.paused
-            if waits and table.may_run(work) and AHEAD - EVERY < work.until_next(now_ms) <= AHEAD:
+            allowed = waits and table.may_run(work) and not self.host.quotas.exhausted(work.tenant)
+            if allowed and AHEAD - EVERY < work.until_next(now_ms) <= AHEAD:
                 yield work
 
     async def _tell(self, work: LiveTask) -> None:

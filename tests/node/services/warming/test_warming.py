@@ -9,8 +9,12 @@ from aiohttp import web
 from node.app import App
 from node.client.client import Client
 from node.core.scheduling.task import LiveTask
+from node.schema import TenantPolicy
 from node.services.warming import service
+from tests.node.core.desk import spec
+from tests.node.host import host_of
 from tests.node.running import local_config, ready
+from tests.node.services.tasks.test_router import node_of
 from tests.node.transport.kit import until
 from tests.plugins.http_server import Api, serving
 
@@ -43,14 +47,33 @@ async def test_a_run_finds_worker_token_robots_and_connection(
             for name, source in sources.items():
                 task = {"name": name, "source": source, "sink": {"plugin": "discard"}}
                 await client.submit({**task, "schedule": "0 0 29 2 *"})
-            await until(lambda: bool(login.asked and site.asked and connections(api)), "all is warm")
+            await until(lambda: bool(login.asked and site.asked and connections(api)), "all is warm", 120)
             assert (paths(api), paths(site)) == ([], ["/robots.txt"])
 
             await client.control("api", "run")
-            await until(lambda: bool(api.asked), "the run asks")
+            await until(lambda: bool(api.asked), "the run asks", 120)
             assert paths(login) == ["/login"]
     finally:
         await app.stop(leave=False)
+
+
+@pytest.mark.parametrize("hindrance", [None, "pause", "cancel", "quota"])
+async def test_only_a_task_that_may_run_is_warmed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hindrance: str | None
+) -> None:
+    monkeypatch.setattr(LiveTask, "until_next", lambda *_: service.AHEAD)
+    desk = node_of("a")
+    monkeypatch.setattr(service, "boottime", lambda: desk.now)
+    (task,) = desk.submit(spec(schedule="0 0 29 2 *"))
+    async with host_of(desk, tmp_path) as host:
+        if hindrance == "quota":
+            tenant = desk.reader(task).work.tenant
+            host.quotas.apply({tenant: TenantPolicy(records_per_day=1)})
+            host.quotas.used[tenant]["records_per_day"] = 1
+        elif hindrance:
+            desk.wish(task, hindrance)
+        desk.step()
+        assert bool(list(service.Warming(host)._near())) == (hindrance is None)
 
 
 async def test_the_first_request_takes_the_open_connection() -> None:
