@@ -18,7 +18,7 @@ from node.schema import TaskSpec
 from node.spec.effective import lower_bound
 from plugins.api import CollectContext, Permanent, Range, Record, ShardPlan, Since
 
-WITHIN = 20.0
+WITHIN = 15.0
 """Seconds that the source gets on a node. The answer must come before a client gives up."""
 RECORDS, FIELDS, REASONS, LONGEST = 5, 100, 10, 200
 """The most records, fields, reasons and characters of a value. The answer must fit into a message between nodes."""

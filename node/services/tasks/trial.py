@@ -26,7 +26,7 @@ from node.spec.destination import destination
 
 AT_ONCE = 2
 """Trials of one tenant on one node."""
-STUCK = 3 * WITHIN
+STUCK = 4 * WITHIN
 """Seconds after which the worker is killed."""
 
 
@@ -79,7 +79,7 @@ class Trials:
 
 
 async def try_task(request: web.Request) -> web.Response:
-    """At most 5 records with 100 fields, within 20 seconds. Each value is a text of at most 200 characters. A queue is
+    """At most 5 records with 100 fields, within 15 seconds. Each value is a text of at most 200 characters. A queue is
     not read.
     """
     check_parameters(request)
