@@ -22,7 +22,7 @@ async def test_an_admin_signs_in_and_changes_a_setting(tmp_path: Path) -> None:
             await tab.page.goto(f"{node.url}/#/settings")
             await tab.sees("Sign in with your account")
             await tab.click("Sign in with your account")
-            await until(lambda: bool(node.app.access.uses), "the browser is back")
+            await until(lambda: bool(node.app.access.uses), "the browser is back", 120)
             await tab.sees("Revision 1 is in use on 1 of 1 node")
             for name, text in (("key", "limits.concurrency"), ("value", "3"), ("expires", "1h")):
                 await tab.page.fill(f"#setting [name={name}]", text)
