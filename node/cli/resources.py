@@ -1,7 +1,7 @@
 """The commands for resources: see the limits and their use, take a permit, and give it back."""
 
 import time
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import quote
 
 from cyclopts import Parameter
@@ -9,9 +9,11 @@ from cyclopts import Parameter
 from node.cli.failures import OK
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Output, call, seconds_of
-from node.client.client import Client, ProblemError, encode
 from node.client.resources import Allocation, ResourceUse
 from node.spec.units import duration_text
+
+if TYPE_CHECKING:
+    from node.client.client import Client
 
 Key = Annotated[str, Parameter(name="key", help="The rate_key of the target.")]
 Holder = Annotated[str, Parameter(name="holder", help="Your name for the permit.")]
@@ -50,10 +52,12 @@ def allocate(
         ttl: How long to hold the permit, from 1s to 1d.
         wait: How long to wait for it.
     """
+    from node.client.client import ProblemError, encode
+
     end = time.monotonic() + seconds_of("--wait", wait)
     query, body = {"tenant": tenant}, encode({"ttl": seconds_of("--ttl", ttl)})
 
-    async def ask(client: Client) -> Allocation:
+    async def ask(client: "Client") -> Allocation:
         while True:
             try:
                 return await client.request("PUT", _path(key, holder), Allocation, query=query, body=body)
