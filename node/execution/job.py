@@ -19,7 +19,7 @@ import msgspec
 from node.core.protocol.jobs import FixedPlan, Job, Report, missing_cursor, unusable
 from node.execution.loop import Control, StopReason
 from node.execution.pipeline import Pipeline
-from node.execution.plugins import JobPlugins, PluginHost
+from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.progress import Progress
 from node.execution.secrets import clean, scrub
 from node.execution.trial import short_sample
@@ -37,8 +37,6 @@ LONGEST_MESSAGE = 1000
 """Characters of an error text that are kept, because every replica stores it."""
 GRACE = 10.0
 """Seconds that a job past its time limit gets to commit before it is cancelled."""
-UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
-"""What the encoding of a report raises if a plugin has put something strange into it."""
 MOST_SHARDS = 120_000
 LARGEST_PLAN, LARGEST_COMPRESSED = 24 << 20, 7 << 20
 """Bytes. Plan and history of a larger run would not fit into a message between nodes."""

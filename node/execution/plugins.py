@@ -44,6 +44,8 @@ from plugins.hosts import REMEDY, hosts_of, refusal
 from plugins.options import OptionErrors, resolve
 
 _decode = msgspec.json.Decoder(TaskSpec).decode
+UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
+"""What the encoding of a report raises if a plugin has put something strange into it."""
 _UNLIMITED = Unlimited()
 _WHOLE = ShardPlan(key="0")
 _SINK_WORDS = frozenset({"plugin", "key", "mode"})
@@ -207,6 +209,8 @@ class JobPlugins:
         names = {"id": job.key.task, "run": job.key.run, "origin": job.sink_run, "attempt": job.attempt}
         try:
             return bool(await ask("letters.store", {**names, "letters": letters}))
+        except UNENCODABLE as error:
+            raise Permanent(f"faulty plugin: they cannot be reported ({error})", code="plugin") from None
         except Refused as refused:
             if refused.problem.status == 501:
                 return False

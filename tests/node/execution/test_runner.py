@@ -128,7 +128,9 @@ async def test_a_shard_ends_whatever_its_reports_hold(desk: Desk, total: int, st
     job_ = job({"plugin": "latin", "total": total}, FILE)
     desk.runner.submit(job_)
     report = await desk.ended(job_.key)
-    assert (report.state, error in report.error, report.retryable) == (state, True, state == "done")
+    assert (report.state, error in report.error, report.retryable) == (state, True, state == "done"), (
+        report.error
+    )
     if state == "done":
         assert [letter.record for letter in report.letters] == ["K?ln"]
 
