@@ -1,4 +1,4 @@
-"""Compares nodes with other task queues in about three minutes, and writes table and plot of docs/performance.md."""
+"""Compares nodes with other task queues in about five minutes, and writes table and plot of docs/performance.md."""
 
 import argparse
 import asyncio
@@ -20,6 +20,8 @@ from tests.servers import program, run_redis, running
 PAGE = Path(__file__).parents[2] / "docs" / "performance.md"
 TABLE = re.compile(r"(?<=<!-- make bench-peers -->\n).*?(?=<!-- end -->)", re.DOTALL)
 CLIENTS = 64
+ROUNDS = 2
+"""The speed of a shared machine can halve for a minute. So all take turns, and the best round of each counts."""
 Server = Callable[[Path], AbstractContextManager[str]]
 
 
@@ -66,6 +68,11 @@ def of_nodes(count: int, batch: int = 500) -> float:
         return asyncio.run(rates.run_tasks(urls, min(400_000, 2000 * batch), batch))
 
 
+def _round(python: str) -> tuple[dict[str, float], dict[int, float]]:
+    peers = {name: of_peer(python, module, server) for name, (module, server, _) in PEERS.items()}
+    return peers, {count: of_nodes(count) for count in (1, 2, 3)}
+
+
 def of_single_posts() -> float:
     with rates.nodes(1, "local") as ((url,), _):
         asyncio.run(rates.post_tasks(url, 500, CLIENTS))
@@ -98,10 +105,11 @@ def main() -> None:
         if not (shutil.which(server) or shutil.which(server, path="/usr/sbin")):
             sys.exit(f"{server} is missing; on Debian run: apt-get install {server}")
     quiet = rates.is_quiet()
-    rows = [(name, kept, of_peer(python, module, server)) for name, (module, server, kept) in PEERS.items()]
+    rounds = [_round(python) for _ in range(ROUNDS)]
+    rows = [(name, kept, max(peers[name] for peers, _ in rounds)) for name, (_, _, kept) in PEERS.items()]
     best = max(rate for _, _, rate in rows)
     quiet &= rates.is_quiet()
-    by_nodes = {count: of_nodes(count) for count in (1, 2, 3)}
+    by_nodes = {count: max(nodes[count] for _, nodes in rounds) for count in (1, 2, 3)}
     by_batch = {batch: of_nodes(1, batch) for batch in (1, 10, 100)} | {500: by_nodes[1]}
     by_pending = {tasks: rates.restart(tasks).rate for tasks in (100_000, 300_000, 600_000)}
     rows += [
