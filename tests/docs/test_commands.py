@@ -38,6 +38,7 @@ BEFORE = {
     "tenant create": ["tenant delete sales"],
     "tenant delete": ["delete --tenant sales --name orders --yes"],
     "secrets set sales": ["access create ann --role admin --tenant sales > anna.token"],
+    "resources allocate": ["config set concurrency.shop '{max = 4}'"],
     "tenant set": ["tenant create sales"],
     "alert (show|ack|resolve)": ["alert send 'It rains'"],
 }

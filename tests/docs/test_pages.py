@@ -1,4 +1,4 @@
-"""The documentation is true: its reference is made from the code, its examples are accepted, its commands work."""
+"""The reference is made from the code, links lead somewhere, examples are accepted, and the tutorials work."""
 
 import ast
 import os
