@@ -22,8 +22,8 @@ from tests.servers import program
 COMMAND = re.compile(
     r"^(?:    )?(?:cat \S+ \| )?((?:collect|curl) (?:[^'\"\n#]|'[^']*'|\"[^\"]*\")*)", re.MULTILINE
 )
-ELSEWHERE = "alert test|bench|connectors|drain|login|open|token re.*-node|top"
-"""These need a terminal, a browser, the internet or more nodes. Tests of their own run them; here they are parsed."""
+ELSEWHERE = "alert (normal|test)|bench|connectors|drain|login|open|token re.*-node|top"
+"""These need a terminal, a browser, the internet, more nodes or past runs. Here they are only parsed."""
 BEFORE = {
     "(pause|cancel|set) weather": ["delete weather --yes", "submit slow.toml"],
     "resume weather": ["pause weather"],
