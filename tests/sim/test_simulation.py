@@ -13,6 +13,8 @@ from tests.sim.run import WORLDS, Result, cheap_processes, play, tune
 
 SEEDS = int(os.environ.get("SIM_SEEDS", "30"))
 FIRST = int(os.environ.get("SIM_SEED", "1"))
+FAILED_ONCE = (89,)
+"""89: another steward's outcomes arrive while a part of their batch is not durable yet."""
 ROOT = Path(__file__).parents[2]
 
 
@@ -51,7 +53,7 @@ def beside() -> Iterator[Beside]:
     worlds.end()
 
 
-@pytest.mark.parametrize("seed", range(FIRST, FIRST + SEEDS))
+@pytest.mark.parametrize("seed", sorted({*range(FIRST, FIRST + SEEDS), *FAILED_ONCE}))
 def test_invariants_hold_under_faults(seed: int, beside: Beside) -> None:
     print(f"again: make sim SEED={seed} SEEDS=1 SECONDS=60")
     assert beside.play(seed).failure is None

@@ -311,10 +311,12 @@ class Steward:
 
     def _adopt_batch(self, slot: int, name: str) -> None:
         """Take up the unfinished tasks of a batch, once the batch is durable here."""
-        if (slot, name) in self.table.unsaved:
-            return
         ledger = self.table.replicator.ledger(slot)
         entry = ledger.batches[name]
+        for group in self.table.bulk.get((slot, name), ()):
+            group.drop_done(entry.done)  # also while another part of the batch is not durable
+        if (slot, name) in self.table.unsaved:
+            return
         kinds: dict[Kind, list[int]] = {}
         adopted = self._adopted.setdefault((slot, name), set())
         for start in sorted(entry.parts):
@@ -325,8 +327,6 @@ class Steward:
         if entry.rivals:  # another spec may count now
             for key in [key for key in self.table.tasks.of_slot(slot) if key[1] == name]:
                 self._refresh(key)
-        for group in self.table.bulk.get((slot, name), ()):
-            group.drop_done(entry.done)
         for kind, indices in sorted(kinds.items()):
             group = BulkGroup(slot, name, entry.tenant, kind.priority, indices)
             self.table.bulk.setdefault((slot, name), []).append(group)
