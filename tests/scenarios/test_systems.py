@@ -46,7 +46,8 @@ async def test_flights(
     documents = {"plugin": "mongodb", "url": url, "collection": "flights", "key": ["id"]}
     async with _meshed(tmp_path) as mesh:
         await _survived(mesh, {"source": table, "sink": parquet})
-        await _survived(mesh, {"source": table, "sink": documents, "mode": "range", "range": DAY})
+        slowly = {"limits": {"rate": 40, "concurrency": 3}}  # or the day may be done before the kill
+        await _survived(mesh, {"source": table, "sink": documents, "mode": "range", "range": DAY, **slowly})
     with bucket.store("out").open("flights.parquet") as data:
         flights.check_rows(pq.read_table(data), flights.table())
     with MongoClient[dict[str, Any]](url) as client:
