@@ -19,6 +19,8 @@ pytestmark = pytest.mark.processes
 LATER = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
 SHORT = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
 ROWS = 1000
+KEEPS_LOG = Place(flags=("--profile", "lan"))
+"""The profile `local` compacts a slot after three quiet seconds. A node then sends the snapshot and reads no log."""
 
 
 async def verify(node: Node, *flags: str) -> tuple[int, list[dict[str, Any]], dict[str, int]]:
@@ -119,7 +121,7 @@ async def test_damage_in_a_running_log_is_found_and_mended(tmp_path: Path) -> No
 
 
 async def test_a_node_that_finds_damage_when_it_resends_mends_its_log(tmp_path: Path) -> None:
-    async with Mesh(tmp_path) as mesh:
+    async with Mesh(tmp_path, place=lambda _: KEEPS_LOG) as mesh:
         broken, other, away = mesh.nodes
         await away.kill()
 
@@ -130,7 +132,7 @@ async def test_a_node_that_finds_damage_when_it_resends_mends_its_log(tmp_path: 
         ids = {(await submit(broken, LATER)).id for _ in range(30)}
         log = log_of(broken)
         flip(log, list(range(1000, log.stat().st_size - 100, 400)))
-        await other.kill()  # or it may be the one that the returned node asks
+        await other.kill()  # or the returned node may ask it
         await away.start()
 
         async def mended() -> bool:

@@ -635,7 +635,7 @@ def test_verify_of_a_sound_mesh(capsys: Capture) -> None:
 
 
 def test_verify_names_differences_and_remedies(tmp_path: Path, capsys: Capture) -> None:
-    with closing(RunningNode(tmp_path, "one")) as one:
+    with closing(RunningNode(tmp_path, "one", settings={"gossip.profile": "lan"})) as one:  # compacts later
         here = ("--url", one.url)
         done(capsys, "submit", task("later", **LATER), *here)
         (log,) = (tmp_path / ".one" / "log").glob("*.log")
