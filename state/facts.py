@@ -17,6 +17,7 @@ MessagePack array of the struct named beside the key. New fields are added at th
     e|writer                          StewardClaim  this writer is the slot's steward
 """
 
+import builtins
 from collections.abc import Callable
 from typing import Annotated, Any
 
@@ -79,7 +80,7 @@ class Group(Fact, frozen=True, array_like=True):
     """Tasks whose first run ended alike. bits: their indices as a serialised bitmap."""
 
     state: str
-    bits: bytes
+    bits: builtins.bytes  # from Python 3.14 on, plain `bytes` would mean the field below
     read: Number = 0
     written: Number = 0
     skipped: Number = 0

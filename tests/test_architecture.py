@@ -237,6 +237,18 @@ def test_no_star_imports() -> None:
             assert all(name != "*" for _, name in imports(path)), label(path)
 
 
+@pytest.mark.parametrize("package", PACKAGES)
+def test_no_field_hides_the_type_of_another(package: str) -> None:
+    """Python 3.14 reads annotations after the class is made. Beside a field `bytes`, the type `bytes` is that field."""
+    for path in sources(ROOT / package):
+        for made in (each for each in ast.parse(path.read_bytes()).body if isinstance(each, ast.ClassDef)):
+            fields = [each for each in made.body if isinstance(each, ast.AnnAssign)]
+            names = {ast.unparse(each.target) for each in fields}
+            names |= {each.name for each in made.body if isinstance(each, ast.FunctionDef)}
+            used = {n.id for each in fields for n in ast.walk(each.annotation) if isinstance(n, ast.Name)}
+            assert not names & used, f"{label(path)}: {made.name}"
+
+
 def test_the_example_configuration_is_the_packaged_one() -> None:
     assert (ROOT / "node.example.toml").read_bytes() == (
         ROOT / "node" / "config" / "example.toml"
