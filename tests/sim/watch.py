@@ -50,6 +50,7 @@ class Watch:
         node.core.listeners.append(lambda slot, changes, author: self._changed(node, slot, changes, author))
 
         taken, lease = node.core.steward.handover, node.core.steward.leasing._lease
+        execute = node.core.executor.lease
 
         def handover(slots: list[int]) -> None:
             mine = node.core.steward.table.mine
@@ -60,6 +61,12 @@ class Watch:
             self._leases(node, jobs)
             lease(to, jobs)
 
+        def executed(owner: NodeId, jobs: Jobs, now: float) -> None:
+            execute(owner, jobs, now)
+            for job in jobs:
+                self._token_stays(node, job.key)
+
+        vars(node.core.executor)["lease"] = executed
         vars(node.core.steward)["handover"] = handover
         vars(node.core.steward.leasing)["_lease"] = leased
 
@@ -135,6 +142,9 @@ class Watch:
             assert resume >= live.position, f"I6: {job.key} resumes at {resume}, {live.position} is recorded"
 
     def reported(self, node: SimNode, key: JobKey) -> None:
+        self._token_stays(node, key)
+
+    def _token_stays(self, node: SimNode, key: JobKey) -> None:
         """I4: while an executor holds a lease, its token never becomes smaller."""
         lease = node.core.executor._leases.get(key)
         if lease is not None:
