@@ -236,6 +236,8 @@ class Core:
 
     def _dispatch(self, sender: NodeId, message: Message) -> None:
         match message:
+            case messages.Envelopes() | messages.Stored() | messages.Digest():  # the most frequent first
+                self.replicator.receive(sender, message, self._now)
             case messages.Lease(jobs) | messages.LeaseBundle(jobs):
                 self.executor.lease(sender, jobs, self._now)
             case messages.Revoke(keys, token, drain):

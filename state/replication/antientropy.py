@@ -135,8 +135,7 @@ class Overlap:
 
 def digests(ledgers: Mapping[int, Ledger], slots: Iterable[int]) -> dict[int, bytes]:
     """Slot -> 8-byte hash, for the slots that have data."""
-    found = ((slot, ledgers.get(slot)) for slot in slots)
-    return {slot: ledger.hash for slot, ledger in found if ledger is not None and ledger.heads}
+    return {slot: ledger.hash for slot in slots if (ledger := ledgers.get(slot)) is not None and ledger.heads}
 
 
 def root(slot_digests: Mapping[int, bytes]) -> bytes:
@@ -150,11 +149,11 @@ def root(slot_digests: Mapping[int, bytes]) -> bytes:
 
 def missing(mine: Mapping[Writer, int], theirs: Mapping[Writer, int]) -> list[tuple[Writer, int, int]]:
     """`(author, first, last)`: the envelopes that I have and they lack, by author."""
-    return [
+    return sorted(
         (author, theirs.get(author, 0) + 1, head)
-        for author, head in sorted(mine.items())
+        for author, head in mine.items()
         if head > theirs.get(author, 0)
-    ]
+    )
 
 
 def lacks(mine: Mapping[Writer, int], theirs: Mapping[Writer, int]) -> bool:

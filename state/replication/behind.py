@@ -33,7 +33,8 @@ class ReplicationLag:
             if not placement.valid(slot) or self._replicator.me not in placement.owners(slot):
                 continue
             mine: Mapping[Writer, int] = ledgers[slot].heads if slot in ledgers else {}
-            missing += sum(max(0, seq - mine.get(Writer(author), 0)) for author, seq in theirs.items())
+            for author, seq in theirs.items() - mine.items():
+                missing += max(0, seq - mine.get(Writer(author), 0))
         self._reports[sender] = (now, missing)
 
     def behind(self, now: float) -> int:
@@ -89,7 +90,7 @@ class CatchUp:
             self._wait_for(frozenset(self._since))
         if now < self._settled:
             self._synced -= {node for node, since in self._since.items() if now < since + SETTLE}
-        if self._waiting_since:
+        if not self._synced.isdisjoint(self._waiting_since):
             self._waiting_since = {
                 node: at for node, at in self._waiting_since.items() if node not in self._synced
             }

@@ -18,6 +18,7 @@ Invariant (I1): `Settled(level=n)` is never reported before n disks hold the wri
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import cast
 
 from gossip.identity import NodeId
 from sharding.placement import Placement
@@ -434,7 +435,7 @@ class Replicator:
         for slot, theirs in slots.items():
             if not self.placement.valid(slot):
                 continue
-            known = {Writer(author): seq for author, seq in theirs.items()}
+            known = cast("Mapping[Writer, int]", theirs)
             ledger = self.ledger(slot)
             mine = ledger.heads
             self.boot_reused |= known.get(self.writer, 0) > mine.get(self.writer, 0)
@@ -462,4 +463,4 @@ class Replicator:
 
 
 def _plain(heads: Mapping[Writer, int]) -> dict[str, int]:
-    return {str(author): seq for author, seq in heads.items()}
+    return cast("dict[str, int]", dict(heads))
