@@ -1,17 +1,20 @@
 """`make sim-mutants`: plant each bug of the catalogue and run seeds until a checker finds it; exit 1 if too few are."""
 
 import argparse
+import itertools
 import re
 import sys
-from collections.abc import Iterable, MutableMapping, Sequence
+from collections.abc import Iterable, Iterator, MutableMapping, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 from tests.sim.mutants import CATALOGUE
 from tests.sim.patching import changed
 from tests.sim.run import cheap_processes, play, tune
 
-ROUNDS = (4, 16, 100, 500)
-"""All mutants get so many seeds before any gets more."""
+PAGE = Path(__file__).parents[2] / "docs" / "mutants.md"
+ROUNDS = (4, 20, 120, 620)
+"""All mutants get the seeds up to each of these before any gets more."""
 WANTED = 28 / 30
 """The share of the mutants that must be found."""
 
@@ -58,24 +61,33 @@ def _hunt(work: tuple[str, range]) -> Find | None:
     return hunt(*work)
 
 
+def documented_seeds() -> dict[str, int]:
+    """Mutant -> the seed that has found it before."""
+    rows = re.findall(r"^\| (\S+) \| \S+ \| (\d+) \|", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
+    return {name: int(seed) for name, seed in rows}
+
+
+def _rounds(names: Sequence[str], cap: int) -> Iterator[list[tuple[str, range]]]:
+    """The documented seeds come first. A change of the code may spoil them, so all seeds up to `cap` follow."""
+    yield [(name, range(seed, seed + 1)) for name, seed in documented_seeds().items() if name in names]
+    for done, last in itertools.pairwise((0, *(end for end in ROUNDS if end < cap), cap)):
+        yield [(name, range(s, min(s + 4, last + 1))) for s in range(done + 1, last + 1, 4) for name in names]
+
+
 def hunt_all(names: Sequence[str], *, cap: int, processes: int) -> dict[str, Find]:
-    """Mutants by name with the find of the smallest seed, round by round."""
+    """Mutants by name with the find of the documented seed, or else of the smallest seed."""
     finds: dict[str, Find] = {}
     context = cheap_processes()
     with (
         context.Manager() as manager,
         context.Pool(processes, _start, (manager.dict(),), maxtasksperchild=2) as pool,
     ):
-        begin = 1
-        for end in [*(sum(ROUNDS[: i + 1]) for i in range(len(ROUNDS))), cap]:
-            last = min(end, cap)
-            left = [name for name in names if name not in finds]
-            chunks = [(n, range(s, min(s + 4, last + 1))) for s in range(begin, last + 1, 4) for n in left]
-            for find in pool.imap_unordered(_hunt, chunks):
+        for chunks in _rounds(names, cap):
+            left = [(name, seeds) for name, seeds in chunks if name not in finds]
+            for find in pool.imap_unordered(_hunt, left):
                 if find is not None and (find.mutant not in finds or find.seed < finds[find.mutant].seed):
                     finds[find.mutant] = find
                     print(f"  {find.mutant}: seed {find.seed}: {find.text[:150]}", flush=True)
-            begin = max(begin, last + 1)
     return finds
 
 
@@ -87,7 +99,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     flags = parser.parse_args(argv)
     names = flags.names or sorted(CATALOGUE)
     finds = hunt_all(names, cap=flags.cap, processes=flags.processes)
-    print(f"\n{'mutant':<42}{'found by':<16}{'seeds':>6}  what was planted")
+    print(f"\n{'mutant':<42}{'found by':<16}{'seed':>6}  what was planted")
     for name in names:
         find = finds.get(name)
         checker, seeds = (find.checker, str(find.seed)) if find else ("nobody", f">{flags.cap}")

@@ -5,7 +5,7 @@ import inspect
 import pytest
 
 from tests.sim.mutants import CATALOGUE
-from tests.sim.mutation import checker_of, hunt
+from tests.sim.mutation import checker_of, documented_seeds, hunt
 from tests.sim.patching import changed
 
 SAMPLE = {
@@ -44,6 +44,10 @@ def test_a_mutant_takes_what_it_replaces_was_given(name: str) -> None:
             wanted, given = (list(inspect.signature(each).parameters.values()) for each in both)
             if not any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in given):
                 assert len(given) == len(wanted), f"{place} is given {', '.join(map(str, wanted))}"
+
+
+def test_each_mutant_has_a_documented_seed() -> None:
+    assert documented_seeds().keys() == CATALOGUE.keys()
 
 
 def test_a_failure_is_named_after_its_checker() -> None:
