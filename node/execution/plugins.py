@@ -206,7 +206,7 @@ class JobPlugins:
         job, ask = self.job, self._host.ask
         if ask is None or job.letters:
             return False
-        names = {"id": job.key.task, "run": job.key.run, "origin": job.sink_run, "attempt": job.attempt}
+        names = {"job": job.key, "token": job.token, "origin": job.sink_run, "attempt": job.attempt}
         try:
             return bool(await ask("letters.store", {**names, "letters": letters}))
         except UNENCODABLE as error:

@@ -6,11 +6,13 @@ from contextlib import closing
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from node.client.client import Client
 from node.execution.plugins import Cadence
 from node.execution.progress import Progress
-from node.problems import refuse
+from node.problems import Refused, refuse
+from node.services.tasks.dead_letters import LetterWrites
 from plugins.api import Retryable
 from plugins.registry import Registry
 from tests.node.execution.samples import STORES, CountSource, MemorySink, Store
@@ -144,3 +146,21 @@ async def test_no_commit_while_no_replica_takes_the_letters(
                 await asyncio.sleep(0.02)
         assert not store.commits
     await check(client, task, store)
+
+
+async def test_a_node_that_has_lost_the_shard_adds_no_letter(
+    client: Client, store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send, refusals = LetterWrites._send, []
+
+    async def after_a_stale_node(self: LetterWrites, arguments: dict[str, Any]) -> bool:
+        delivered = structs.replace(arguments["letters"][0], id="stale", record={"n": 1})
+        try:
+            await send(self, arguments | {"node": "stale", "letters": [delivered]})
+        except Refused as refused:
+            refusals.append(refused.problem.status)
+        return await send(self, arguments)
+
+    monkeypatch.setattr(LetterWrites, "_send", after_a_stale_node)
+    await check(client, await submit(client, "sharded", limits={"shards": 1}), store)
+    assert refusals == [409]

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from node.clock import wall_ms
-from node.core.protocol.jobs import DeadLetter
+from node.core.protocol.jobs import DeadLetter, JobKey
 from node.core.scheduling.dead_letters import in_facts, letters_from
 from node.core.task_view import TaskReader
 from node.problems import Refused, refuse
@@ -15,6 +15,7 @@ from node.service import Host
 from node.services.tasks.read import TaskReads
 from node.services.tasks.write import require_disks
 from sharding.ids import parse
+from sharding.ownership import NO_TOKEN, Token
 from state.facts import Letter, Letters, key_of
 
 PATIENCE = 10.0
@@ -32,13 +33,15 @@ class LetterWrites:
     async def _store(self, arguments: dict[str, Any]) -> bool:
         """A shard -> its node. False: a replica has an older version, which takes letters only from reports."""
         found = msgspec.convert(arguments["letters"], list[DeadLetter])
+        job = msgspec.convert(arguments["job"], JobKey)
+        lease = {"job": job, "node": self._host.core.me, "token": arguments["token"]}
         for some in in_facts(letters_from(arguments["origin"], found, arguments["attempt"], wall_ms())):
-            if not await self._send({"id": arguments["id"], "run": arguments["run"], "letters": some}):
+            if not await self._send({**lease, "letters": some}):
                 return False
         return True
 
     async def _send(self, arguments: dict[str, Any]) -> bool:
-        task, reason = parse(arguments["id"]), "no replica of the task is alive"
+        task, reason = parse(arguments["job"].task), "no replica of the task is alive"
         assert task is not None
         for node in self._routes.replicas(task.slot):
             try:
@@ -46,6 +49,8 @@ class LetterWrites:
             except (NoAnswer, Refused) as error:
                 if isinstance(error, Refused) and error.problem.status == 501:
                     return False
+                if isinstance(error, Refused) and error.problem.status == 409:
+                    raise  # the next replica may know less, and take the letters
                 reason = str(error)
             else:
                 return True
@@ -53,9 +58,12 @@ class LetterWrites:
 
     async def _write(self, arguments: dict[str, Any]) -> None:
         """The node of a shard -> a replica. Answered when the letters are as durable as a submit."""
-        reader, run = self._reads.reader(arguments["id"]), arguments["run"]
+        job, token = msgspec.convert(arguments["job"], JobKey), msgspec.convert(arguments["token"], Token)
+        reader, run = self._reads.reader(job.task), job.run
         if reader.work.finished(run):
             raise refuse(409, "ended", f"the run {run} has ended")
+        if lease_is_lost(reader, job, node=arguments["node"], token=token):
+            raise refuse(409, "ended", f"the lease of shard {job.shard} has ended")
         await self._record(reader, run, msgspec.convert(arguments["letters"], list[Letter]))
 
     async def _record(self, reader: TaskReader, run: str, letters: list[Letter]) -> None:
@@ -63,3 +71,17 @@ class LetterWrites:
         key = key_of("l", batch, place, run, driver.core.writer, uuid.uuid4().hex)
         driver.compactor.unarchive(slot, batch)
         require_disks(await driver.write(slot, [(batch, key, Letters(letters))]), None)
+
+
+def lease_is_lost(reader: TaskReader, job: JobKey, *, node: str, token: Token) -> bool:
+    """Whether the shard has ended, or its steward has leased it to another node than `node`.
+
+    The token alone does not tell. A steward uses one token for all leases of a slot, and a job continues under the next
+    steward. But a larger token comes from a later steward, which may have leased the shard again.
+    """
+    facts, run = reader.facts.runs.get(job.run), reader.live_run
+    if facts is not None and job.shard in facts.ended and token <= facts.ended[job.shard].token:
+        return True
+    shard = run.shard_of(job) if run is not None and run.name == job.run else None
+    replaced = token > (reader.core.table.mine.get(reader.id.slot) or NO_TOKEN)
+    return shard is not None and shard.node not in (None, node) and not replaced

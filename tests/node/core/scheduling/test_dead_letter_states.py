@@ -4,7 +4,9 @@ import pytest
 
 from node.core.protocol.jobs import Counts, DeadLetter
 from node.core.task_view import TaskReader
+from node.services.tasks.dead_letters import lease_is_lost
 from sharding.ids import parse
+from sharding.ownership import Token
 from state.merge import letters_of
 from tests.node.core.desk import Desk, spec
 
@@ -90,3 +92,23 @@ def test_a_full_run_replaces_the_dead_letters_of_earlier_runs(
     bad = DeadLetter(shard="x", stream="s", position=1, step="sink", code="bad", reason="why", record={})
     assert [one.split(":")[0] for one in again(desk, task, "r1", (bad,))] == ["0-submit"] * kept + ["r1"]
     assert len(again(desk, task, "r2", ())) == (3 if kept else 0)
+
+
+def test_letters_are_taken_from_the_node_that_has_the_shard(desk: Desk) -> None:
+    (task,) = desk.submit(spec("many"))
+    desk.plan(desk.one("plan"), "x", "y")
+    desk.step()
+    job = desk.waiting("shard")[0]
+    older, newer = (0, "b", 1), (job.token[0] + 1, "b", 1)
+
+    def lost(node: str, token: Token) -> bool:
+        return lease_is_lost(desk.reader(task), job.key, node=node, token=token)
+
+    assert lost("b", job.token)
+    assert lost("b", older)
+    assert not lost("a", older), "a job outlives the steward that has started it"
+    assert not lost("b", newer), "this steward has been replaced"
+    desk.end(job)
+    desk.step()
+    assert lost("a", job.token), "the shard has ended"
+    assert not lost("b", newer), "a later steward has not heard of the end, and waits for the shard"
