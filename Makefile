@@ -80,8 +80,9 @@ servers: $(SERVERS)/ready
 demo: $(VENV)/ready
 	$(BIN)/python -m examples.demo
 
+# Each process that imports aiohttp would parse all public certificates twice. The tests bring their own.
 test: $(VENV)/ready
-	$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -q $(PYTEST_ARGS)
+	SSL_CERT_FILE=/dev/null $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -q $(PYTEST_ARGS)
 
 check: $(VENV)/ready
 	$(BIN)/ruff check .
