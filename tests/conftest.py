@@ -25,9 +25,19 @@ os.environ["XDG_STATE_HOME"] = STATE.name
 REQUIRE_ALL = os.environ.get("REQUIRE_ALL", "") not in ("", "0")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Imports leave little garbage, and looking for it takes a fifth of their time."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        freeze_loaded()
+        gc.enable()
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items[:] = dealt(items, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), lambda item: item.nodeid)
-    freeze_loaded()
 
 
 @pytest.hookimpl(wrapper=True)

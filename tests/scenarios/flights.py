@@ -24,6 +24,7 @@ ROWS = 336_776
 KEY = [(name, "ascending") for name in ("time_hour", "carrier", "flight")]
 """What tells one flight from another."""
 
+_canonical = msgspec.msgpack.Encoder(order="sorted").encode
 present = pytest.mark.skipif(not SOURCE.exists(), reason=f"{SOURCE} is missing")
 
 
@@ -44,7 +45,7 @@ def lay(root: Path) -> None:
 
 
 def digest(row: dict[str, Any]) -> int:
-    return hash(tuple(sorted(row.items())))
+    return hash(_canonical(row))
 
 
 @functools.cache

@@ -60,7 +60,7 @@ async def test_a_mixed_mesh_bears_kills(tmp_path: Path, later: Path) -> None:
         await again_as(rng.choice(mesh.nodes), later, signal.SIGTERM)
         await mesh.ready()
         ids = [(await submit(rng.choice(mesh.nodes), LATER)).id for _ in range(20)]
-        task = (await submit(rng.choice(mesh.nodes), flights.spec())).id
+        task = (await submit(rng.choice(mesh.nodes), flights.spec(16_000))).id  # outlasts a slow restart
         for share in (0.2, 0.5):
             await written(mesh.nodes[0], task, int(flights.ROWS * share))
             victim = rng.choice(mesh.nodes)

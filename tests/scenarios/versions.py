@@ -14,7 +14,7 @@ PACKAGES = ("gossip", "node", "plugins", "sharding", "state", "tui")
 def later_version(folder: Path) -> Path:
     """A source tree whose nodes speak the next protocol, which brought `Rates`."""
     for package in PACKAGES:
-        shutil.copytree(ROOT / package, folder / package, ignore=shutil.ignore_patterns("__pycache__"))
+        shutil.copytree(ROOT / package, folder / package)
     _replace(folder / "gossip/versions.py", f"PROTOCOL = {PROTOCOL}", f"PROTOCOL = {PROTOCOL + 1}")
     _replace(
         folder / "node/core/protocol/messages.py",
