@@ -101,7 +101,7 @@ class PluginHost:
     monotonic: Callable[[], float]
     log: Callable[..., None]
     turn: Turn
-    http: Callable[[], Any] | None = None
+    http: Callable[..., Any] | None = None
     network: Network | None = None
     locks: AskLock | None = None
     ask: Ask | None = None
@@ -149,7 +149,9 @@ class JobPlugins:
             shared = SharedRate(
                 self._host.ask, rate_name(self.job.tenant, key), self.budget, self.spec.limits.rate
             )
-            context = msgspec.structs.replace(context, budget=shared, permit=shared.permit)
+            # The key protects the target. A wait for a connection would count as the latency of the target.
+            http = functools.partial(self._host.http, per_host=0) if self._host.http else None
+            context = msgspec.structs.replace(context, budget=shared, permit=shared.permit, http=http)
         return kind, context
 
     async def sink(self, index: int) -> Sink:

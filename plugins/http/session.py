@@ -1,4 +1,4 @@
-"""The pooled HTTP session that all plugins of a process share.
+"""The pooled HTTP sessions that all plugins of a process share.
 
 aiohttp is loaded on first use, because most worker processes never need it.
 """
@@ -17,21 +17,23 @@ CONNECTIONS_PER_HOST = 16
 
 
 class Web:
-    """Creates the session of this process on first use, on the event loop that uses it."""
+    """Creates the sessions of this process on first use, on the event loop that uses them."""
 
     def __init__(self, rules: NetworkRules) -> None:
         self._rules = rules
-        self._session: aiohttp.ClientSession | None = None
+        self._sessions: dict[int, aiohttp.ClientSession] = {}
 
-    def session(self) -> "aiohttp.ClientSession":
-        """The pooled session. It ignores proxies and credentials in the environment and keeps no cookies."""
-        if self._session is None:
+    def session(self, per_host: int = CONNECTIONS_PER_HOST) -> "aiohttp.ClientSession":
+        """A pooled session. It ignores proxies and credentials in the environment and keeps no cookies.
+
+        `per_host`: the most connections to one host; 0: no such limit.
+        """
+        if per_host not in self._sessions:
             from plugins.http.connector import open_session
 
-            self._session = open_session(self._rules, CONNECTIONS_PER_HOST)
-        return self._session
+            self._sessions[per_host] = open_session(self._rules, per_host)
+        return self._sessions[per_host]
 
     async def close(self) -> None:
-        session, self._session = self._session, None
-        if session is not None:
-            await session.close()
+        while self._sessions:
+            await self._sessions.popitem()[1].close()
