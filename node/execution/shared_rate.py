@@ -80,8 +80,7 @@ class SharedRate:
             await self._tell({**names, "action": "release", "outcome": permit.outcome})
 
     async def _renew(self, names: dict[str, str]) -> None:
-        task = asyncio.current_task()
-        while task and not task.cancelling():  # on Python 3.11 a call can swallow the cancel
+        while not _cancelled():  # on Python 3.11 a call can swallow the cancel
             await asyncio.sleep(RENEWAL)
             await self._tell({**names, "action": "renew"})
 
@@ -112,6 +111,12 @@ class SharedRate:
         self._round_trip = min(usual or took, took)
         await asyncio.sleep(wait if given else wait * (0.5 + random.random()))  # so no shard is always first
         return bool(given and boottime() <= asked + usual + wait + max(LATE, interval / 2))
+
+
+def _cancelled() -> bool:
+    """Do not keep the task in its own coroutine: only the garbage collector could free it, which stalls the node."""
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0
 
 
 class TenantResources(msgspec.Struct, frozen=True):

@@ -107,7 +107,7 @@ def simulate(target: Target, setting: Concurrency) -> Target:
             took = target.serve(now)
             heapq.heappush(running, (now + (took or 0.01) + target.lag(now + took), now, not took, request))
         now, sent, failed, request = heapq.heappop(running)
-        permits.release(request, setting, (now - sent, failed))
+        permits.release(request, setting, (now - sent, failed), now)
     return target
 
 

@@ -8,7 +8,8 @@ target, the network and the load of this node. So it is measured again and again
     climb   a higher limit in each round, until there is a queue
     hold    some rounds at what the target serves
 
-Several very late answers in a row begin a drain at once. Many errors lower the limit, and the climb goes on later.
+Several very late answers in a row begin a drain at once. If they all come together and the next answer is on time, a
+node has stalled, and the round only begins anew. Many errors lower the limit, and the climb goes on later.
 `make bench-concurrency` gave the constants.
 """
 
@@ -80,7 +81,9 @@ class AdaptiveLimit:
         self._base, self._seen = Latencies(), Latencies()
         self._step = MOST_STEP
         self._errors = self._late = self._wait = 0
-        self._before_late = 1
+        self._before_late, self._late_since = 1, 0.0
+        self._stalled = False
+        """The round has begun anew. It does so only once, because an overloaded target may answer in bursts too."""
         self._held = self._jitter = 0.0
         """The latency of the last round if it held the limit; by which share such rounds differ."""
 
@@ -89,7 +92,7 @@ class AdaptiveLimit:
         """After a late answer its permit stays unused until the next answer tells more."""
         return max(1, self.value - self._late) if self._phase != "drain" else self.value
 
-    def observe(self, seconds: float, *, overloaded: bool, began: int, most: int) -> None:
+    def observe(self, seconds: float, *, overloaded: bool, began: int, most: int, now: float) -> None:
         """Count an answer. `began`: its round. `most`: what the limit may grow to."""
         self.value = min(self.value, most)
         if overloaded:
@@ -98,18 +101,24 @@ class AdaptiveLimit:
                 self._back_off()
             return
         if self._phase != "drain" or (self._late and began != self.round):
-            self._watch(seconds)
+            self._watch(seconds, now)
         if began == self.round:
             self._seen.add(max(seconds, 1e-6))
-            if self._seen.enough(self.value):
+            if self._seen.enough(self.value) and (self._phase == "drain" or not self._late):
                 self._end_round(most)
 
-    def _watch(self, seconds: float) -> None:
+    def _watch(self, seconds: float, now: float) -> None:
         """A queue that has formed suddenly shows its whole length only with its last answer."""
+        if seconds <= self._base.late * self._slack:
+            if self._late >= TOO_MANY and self._phase != "drain":
+                self._stalled = True
+                self._begin(self.value)
+            self._late = 0
+            return
         if not self._late:
-            self._before_late = self.value
-        self._late = self._late + 1 if seconds > self._base.late * self._slack else 0
-        if self._late >= TOO_MANY:
+            self._before_late, self._late_since = self.value, now
+        self._late += 1
+        if self._late >= TOO_MANY and (self._stalled or now - self._late_since > self._base.mean / 2):
             served = int(self._before_late * self._base.mean / seconds)
             if self._phase != "drain" or max(1, served) < self.value:
                 self._phase, self._step = "drain", MOST_STEP
@@ -123,6 +132,7 @@ class AdaptiveLimit:
     def _end_round(self, most: int) -> None:
         if self._phase == "drain":
             self._phase, self._base, self._late, self._wait = "climb", self._seen, 0, 0
+        self._stalled = False
         self._measure_jitter()
         self._step, self._wait = max(LEAST_STEP, self._step), max(0, self._wait - 1)
         limit, slack = self.value, self._slack

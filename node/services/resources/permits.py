@@ -74,14 +74,16 @@ class Permits:
     def renew(self, request: str, now: float) -> None:
         self.open.setdefault(request, _Claim()).until = now + TTL
 
-    def release(self, request: str, setting: Concurrency, outcome: tuple[float, bool] | None) -> None:
+    def release(
+        self, request: str, setting: Concurrency, outcome: tuple[float, bool] | None, now: float
+    ) -> None:
         """`outcome`: the seconds of the request, and whether the target was overloaded."""
         self.waiting.pop(request, None)
         claim = self.open.pop(request, None)
         if setting.adaptive and outcome and claim:
             # An unused limit must not grow.
             most = setting.max if self.waiting else min(self._adaptive.value, setting.max)
-            self._adaptive.observe(outcome[0], overloaded=outcome[1], began=claim.round, most=most)
+            self._adaptive.observe(outcome[0], overloaded=outcome[1], began=claim.round, most=most, now=now)
 
     def expire(self, now: float) -> None:
         for claims in (self.open, self.waiting):
@@ -135,7 +137,7 @@ class SharedPermits:
             case "renew":
                 permits.renew(request, now)
             case _:
-                permits.release(request, setting, arguments["outcome"])
+                permits.release(request, setting, arguments["outcome"], now)
         if lock.until <= now:
             raise refuse(503, "no-turn", lock.trouble)
         permits.admit(setting, now)

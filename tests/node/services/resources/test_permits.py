@@ -3,6 +3,7 @@
 import asyncio
 import math
 import random
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any
@@ -13,9 +14,12 @@ from aiohttp.test_utils import RawTestServer
 
 from node.client.client import Client, encode
 from node.client.resources import ResourceUse
+from node.execution.plugin_context import Unlimited
+from node.execution.shared_rate import SharedRate
 from node.services.resources.adaptive_limit import AdaptiveLimit
 from node.services.resources.permits import Concurrency, Permits
 from node.services.resources.rates import TTL
+from plugins.http.session import CONNECTIONS_PER_HOST
 from tests.node.running import RunningNode, over, ready
 from tests.node.transport.kit import until
 from tests.scenarios import mesh
@@ -24,9 +28,9 @@ from tests.scenarios import mesh
 def settled(limit: AdaptiveLimit, latency: Callable[[int], float | None]) -> float:
     """The mean limit after a while. `latency`: with so many open requests; None: the target refuses."""
     values = []
-    for _ in range(6000):
+    for now in range(6000):
         seconds = latency(limit.value)
-        limit.observe(seconds or 0, overloaded=seconds is None, began=limit.round, most=64)
+        limit.observe(seconds or 0, overloaded=seconds is None, began=limit.round, most=64, now=now)
         values.append(limit.value)
     return sum(values[3000:]) / 3000
 
@@ -60,8 +64,22 @@ def test_a_sudden_queue_lowers_the_limit_before_the_round_ends() -> None:
     settled(limit, lambda n: 0.1 * max(1, n / 20))
     began = limit.round
     for place in range(1, limit.value + 1):
-        limit.observe(0.1 * place, overloaded=False, began=began, most=64)
-    assert limit.allowed == 1
+        limit.observe(0.1 * place, overloaded=False, began=began, most=64, now=0.1 * place)
+    assert limit.allowed == limit.value == 1
+
+
+def test_one_stall_keeps_the_limit_but_repeated_bursts_lower_it() -> None:
+    def after_a_burst() -> int:
+        began = limit.round
+        for seconds in [1.0] * limit.value + [0.1]:
+            limit.observe(seconds, overloaded=False, began=began, most=20, now=0)
+        return limit.allowed
+
+    limit = AdaptiveLimit()
+    settled(limit, lambda _: 0.1)
+    limit.value = 20
+    assert after_a_burst() == 20
+    assert after_a_burst() <= 2
 
 
 def test_a_node_that_takes_over_waits_for_the_renewals() -> None:
@@ -85,7 +103,7 @@ def test_permits_are_given_in_order_and_end_unless_they_are_renewed() -> None:
         permits.claim(request, 1)
     permits.admit(two, TTL)
     assert list(permits.open) == ["a", "c"]
-    permits.release("a", two, None)
+    permits.release("a", two, None, TTL)
     permits.admit(two, TTL)
     assert list(permits.open) == ["c", "d"]
 
@@ -95,7 +113,7 @@ def test_an_unused_limit_does_not_grow() -> None:
     for _ in range(100):
         permits.claim("alone", 0)
         permits.admit(setting, 0)
-        permits.release("alone", setting, (0.1, False))
+        permits.release("alone", setting, (0.1, False), 0)
     assert permits.limit(setting) == 1
 
 
@@ -105,9 +123,9 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
         yield one
 
 
-@pytest.mark.parametrize("plugin", ["http", "crawl"])
+@pytest.mark.parametrize(("plugin", "raised"), [("http", CONNECTIONS_PER_HOST + 1), ("crawl", 3)])
 async def test_tasks_wait_until_the_limit_is_raised(
-    node: RunningNode, plugin: str, monkeypatch: pytest.MonkeyPatch
+    node: RunningNode, plugin: str, raised: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.services.resources.permits.TTL", 600)
     requests, go = [], asyncio.Event()
@@ -133,12 +151,12 @@ async def test_tasks_wait_until_the_limit_is_raised(
     await ready(node.app)
     async with RawTestServer(answer) as target, Client([node.url]) as client:
         await allow(2)
-        tasks = [await submit("/slow", rate_key=plugin) for _ in range(5)]
+        tasks = [await submit("/slow", rate_key=plugin) for _ in range(raised + 2)]
         await until(lambda: len(requests) >= 2, "the permits are used")
         await over(client, await submit("/"))
         assert len(requests) == 2
-        await allow(3)
-        await until(lambda: len(requests) == 3, "the new permit is used")
+        await allow(raised)
+        await until(lambda: len(requests) == raised, "the new permits are used")
         go.set()
         assert {(await over(client, task)).state for task in tasks} == {"succeeded"}
 
@@ -169,3 +187,15 @@ async def test_the_limit_falls_when_a_real_target_answers_503(
         await mesh.until(lambda: limit_is(3), "the limit has grown", 60)
         status = 503
         await mesh.until(lambda: limit_is(1), "the limit has fallen", 60)
+
+
+async def test_a_permit_leaves_no_task_to_the_garbage_collector() -> None:
+    async def ask(*_: Any) -> tuple[bool, bool]:
+        return True, False
+
+    before = asyncio.all_tasks()
+    async with SharedRate(ask, "key", Unlimited()).permit():
+        await asyncio.sleep(0)
+        (renewal,) = map(weakref.ref, asyncio.all_tasks() - before)
+    await asyncio.sleep(0)
+    assert renewal() is None
