@@ -20,7 +20,7 @@ export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: help demo test servers check docs sim sim-day sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page bench-tenants pictures fmt lock audit dist deploy-test
 .PHONY: connectors outages bench-large bench-crawl bench-rates bench-concurrency bench-scheduling bench-sizes
-.PHONY: bench-metrics bench-anomalies
+.PHONY: bench-metrics bench-anomalies bench-warming
 .PHONY: upgrade-test install-test sidecar-test sim-limits
 
 help:
@@ -36,6 +36,7 @@ help:
 	@echo "make bench-anomalies  found and false alarms in real series that the limits were not chosen on"
 	@echo "make bench-rates  what a target sees of nodes that share its rate, under faults"
 	@echo "make bench-concurrency  adaptive against fixed concurrency, at a target whose capacity changes"
+	@echo "make bench-warming  how long a small run of a real tap takes, with and without preparation"
 	@echo "make bench-scheduling  placement and start times that learn from past runs, against plain rules"
 	@echo "make bench-sizes  the default sizes of batches and shards, against the best for each file"
 	@echo "make sim    SEEDS=300 SEED=1 SECONDS=600 NODES=0 (0: 5 to 7): the simulator over the code that ships"
@@ -180,6 +181,9 @@ connectors: $(VENV)/ready
 
 outages: $(VENV)/ready
 	$(BIN)/python -m pytest -q -s tests/connectors/outages.py $(PYTEST_ARGS)
+
+bench-warming: $(VENV)/ready
+	$(BIN)/python -m tests.connectors.bench_warming
 
 bench-crawl: $(VENV)/ready
 	$(BIN)/python -m tests.connectors.bench_crawl

@@ -6,6 +6,7 @@ their number and their digest: if they are the same, they are skipped. If they d
 nothing is skipped. So no record is lost, and a program that repeats itself exactly gives each record once.
 """
 
+import asyncio
 import codecs
 import contextlib
 import fnmatch
@@ -35,6 +36,8 @@ from plugins.options import about
 
 LARGEST_STATE = 256 << 10
 """Bytes. A state is part of a fact, and no fact may be larger than 1 MiB."""
+NEAR = 10.0
+"""Seconds after `warm` within which its run starts."""
 _SORTED = msgspec.json.Encoder(order="deterministic")
 """Some taps print the fields in another order at each start."""
 _EXACTLY = msgspec.json.Decoder(float_hook=exact)
@@ -218,14 +221,23 @@ class CatalogSource(ProgramSource):
         return [self.describe(entry) for entry in await self.catalog()]
 
     async def warm(self) -> None:
+        """Discovery is one of the two starts of a run. The other cannot be early, because it reads records."""
         if self.options.catalog_ttl:
             await self.catalog()
+        else:
+            async with asyncio.timeout(NEAR):
+                await self._fresh_catalog(self.discovery(), NEAR)
 
     async def catalog(self) -> list[Record]:
-        call, cache, ttl = self.discovery(), self.context.cache, self.options.catalog_ttl
-        key = to_json([self.options.program, ttl, call]).decode()
-        if ttl and (cached := await cache.get("catalog", [key])):
+        key = self._key(call := self.discovery())
+        if cached := await self.context.cache.get("catalog", [key]):
             return list(_EXACTLY.decode(cached[key]))
+        return await self._fresh_catalog(call, self.options.catalog_ttl)
+
+    def _key(self, call: Call) -> str:
+        return to_json([self.options.program, self.options.catalog_ttl, call]).decode()
+
+    async def _fresh_catalog(self, call: Call, ttl: float) -> list[Record]:
         async with Process(self.context, call) as process:
             try:
                 entries = await self.read_catalog(process)
@@ -236,7 +248,7 @@ class CatalogSource(ProgramSource):
                 f"{process.name} lists no streams; check plugin, program and config", code="program"
             )
         if ttl:
-            await cache.put("catalog", {key: to_json(entries)}, ttl=ttl)
+            await self.context.cache.put("catalog", {self._key(call): to_json(entries)}, ttl=ttl)
         return entries
 
     def matching(self, entries: Sequence[Record], option: str, patterns: Iterable[str]) -> list[Record]:

@@ -237,3 +237,13 @@ async def test_a_cursor_with_which_the_program_could_not_start_is_not_kept(bridg
     source = await bridge.make(ExecSource, config={"print": [{"cursor": "x" * 140_000}]})
     with pytest.raises(Permanent, match="a cursor of more than 127 KiB"):
         await read(source)
+
+
+async def test_a_run_takes_the_catalog_that_was_read_just_before(
+    bridge: Bridge, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("plugins.bridges.source.NEAR", 600)
+    tap = await bridge.make(TapSource, config={"catalog": CATALOG, "print": [{"type": "STATE", "value": 1}]})
+    for step, starts in ((read, 2), (read, 4), (TapSource.warm, 5), (TapSource.warm, 6), (read, 7)):
+        await step(tap)
+        assert bridge.metrics.counts["it:starts"] == starts
