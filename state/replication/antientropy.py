@@ -140,11 +140,8 @@ def digests(ledgers: Mapping[int, Ledger], slots: Iterable[int]) -> dict[int, by
 
 def root(slot_digests: Mapping[int, bytes]) -> bytes:
     """16 bytes over the digests of all given slots."""
-    digest = hashlib.blake2b(digest_size=16)
-    for slot in sorted(slot_digests):
-        digest.update(slot.to_bytes(2 if slot < 1 << 16 else 8, "big"))
-        digest.update(slot_digests[slot])
-    return digest.digest()
+    parts = [slot.to_bytes(2 if slot < 1 << 16 else 8) + slot_digests[slot] for slot in sorted(slot_digests)]
+    return hashlib.blake2b(b"".join(parts), digest_size=16).digest()
 
 
 def missing(mine: Mapping[Writer, int], theirs: Mapping[Writer, int]) -> list[tuple[Writer, int, int]]:

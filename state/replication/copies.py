@@ -66,6 +66,8 @@ class CopyTracker:
         self._number = 0
         self._next_ask = 0.0
         self._placement = Placement((), slots=1)
+        self._own: set[int] = set()
+        """Slots of which this node is known to be a replica under this placement."""
         self._live: frozenset[NodeId] = frozenset()
         self._wanted: dict[str, int] = {}
 
@@ -121,7 +123,7 @@ class CopyTracker:
         slot's data.
         """
         old_placement, old_live, self._placement, self._live = self._placement, self._live, placement, live
-        self._wanted = {}
+        self._wanted, self._own = {}, set()
         for slot, ledger in self._replicator.ledgers.items():
             owners = placement.owners(slot)
             if not ledger.heads:
@@ -209,12 +211,10 @@ class CopyTracker:
 
     def _strays(self) -> list[int]:
         """Slots with data of which this node is no replica."""
-        owners = self._placement.owners
-        return [
-            slot
-            for slot, led in self._replicator.ledgers.items()
-            if led.heads and self._me not in owners(slot)
-        ]
+        ledgers, owners = self._replicator.ledgers, self._placement.owners
+        others = [slot for slot in ledgers if slot not in self._own]
+        self._own.update(slot for slot in others if self._me in owners(slot))
+        return [slot for slot in others if slot not in self._own and ledgers[slot].heads]
 
     def _replicas(self, slot: int) -> list[NodeId]:
         """The live replicas. If there are none, the node that keeps the copy in another region."""

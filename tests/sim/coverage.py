@@ -194,9 +194,9 @@ def _of_stewardship(hits: Hits) -> list[Change]:
         return call
 
     def reclaim(real: Callable[..., Any]) -> Callable[..., Any]:
-        def call(self: Leasing, node: Any, key: Any) -> None:
+        def call(self: Leasing, node: Any, key: Any, task: Any) -> None:
             before = len(self.table.effects)
-            real(self, node, key)
+            real(self, node, key, task)
             for effect in self.table.effects[before:]:
                 stopped = isinstance(effect, Send) and isinstance(effect.message, messages.Revoke)
                 kind = "stopped" if stopped else "leased again"

@@ -16,6 +16,7 @@ alone, so all rules above hold for it too. In the same way members share their f
 import math
 from collections import deque
 from collections.abc import Callable, Iterable
+from operator import itemgetter
 from typing import NamedTuple
 
 import msgspec
@@ -38,6 +39,8 @@ SHORT = ("solo", "publish")
 """The kinds of jobs that need credit for short jobs."""
 REPEAT = 1.0
 """Seconds until an unconfirmed final report is sent again."""
+REPEAT_AT_ONCE = 500
+"""Reports that one tick sends again: about 10 ms. Thousands are unconfirmed if a steward of bundles is late."""
 HOLDING_INTERVAL = 2.0
 MAX_POSITIONS = 64
 """Reported positions that are remembered for a job. A new steward continues from one of the latest."""
@@ -330,18 +333,25 @@ class Executor:
                 self._leases[effect.key].stopping = True
             self._effects.append(effect)
         if now >= self._next_repeat:
-            self._next_repeat = now + REPEAT / 2
-            for key in [key for key, (_, _, due) in self._succeeded.items() if due <= now]:
-                self._own_report(key)
-            for key, (report, owner, due) in list(self._final.items()):
-                if due <= now:
-                    to = self._steward_of(key.task) or owner
-                    self._final[key] = (report, to, now + REPEAT)
-                    self._queue_report(to, report)
+            self._repeat(now)
         if now >= self._next_holding:
             self._next_holding = now + HOLDING_INTERVAL
             self._stop_orphans()
             self._report_holdings(now)
+
+    def _repeat(self, now: float) -> None:
+        """Send unconfirmed final reports again. If there are many, the oldest go now, and the next tick continues."""
+        for key in [key for key, (_, _, due) in self._succeeded.items() if due <= now][:REPEAT_AT_ONCE]:
+            self._own_report(key)
+        overdue = [final for final in self._final.values() if final[2] <= now]
+        if len(overdue) < REPEAT_AT_ONCE:
+            self._next_repeat = now + REPEAT / 2
+        else:
+            overdue.sort(key=itemgetter(2))
+        for report, owner, _ in overdue[:REPEAT_AT_ONCE]:
+            to = self._steward_of(report.key.task) or owner
+            self._final[report.key] = (report, to, now + REPEAT)
+            self._queue_report(to, report)
 
     def _stop_orphans(self) -> None:
         """Stop jobs that wait for their slot's lease after their steward has died. They would wait for ever."""
@@ -356,13 +366,15 @@ class Executor:
         If a job's slot has a new steward that has not leased the job yet, both are told.
         """
         keys: dict[NodeId, list[JobKey]] = {peer: [] for peer in sorted(self._peers)}
-        leases: list[tuple[JobKey, _Lease | _BundleLease]] = [*self._leases.items()]
+        leases: list[tuple[list[JobKey], _Lease | _BundleLease]] = [
+            ([key], held) for key, held in self._leases.items()
+        ]
         for bundle, shared in self._bundles.items():
-            leases += [(key, shared) for key in bundle.specs if key in shared.members]
-        for key, held in leases:
-            if now - held.at > HOLDING_INTERVAL / 2:
-                for steward in dict.fromkeys((held.owner, self._steward_of(key.task) or held.owner)):
-                    keys.setdefault(steward, []).append(key)
+            leases.append(([key for key in bundle.specs if key in shared.members], shared))
+        for of_slot, held in leases:
+            if of_slot and now - held.at > HOLDING_INTERVAL / 2:
+                for steward in dict.fromkeys((held.owner, self._steward_of(of_slot[0].task) or held.owner)):
+                    keys.setdefault(steward, []).extend(of_slot)
         for owner, held_keys in keys.items():
             self._effects.append(Send(owner, messages.Holding(held_keys)))
             self._outbox.setdefault(owner, [])

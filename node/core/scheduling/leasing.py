@@ -51,6 +51,8 @@ class Leasing:
         self.facts: dict[NodeId, NodeFacts] = {}
         self.credit: dict[NodeId, Credit] = {}
         self._executor = executor
+        self._own_credit = Credit(0, 0)
+        """That of `executor`. `pump` reads it before each lease."""
         self._loads: dict[NodeId, float] | None = None
         self._slot_leases = slot_leases
         self.pausing: set[WorkKey] = set()
@@ -146,7 +148,7 @@ class Leasing:
     def _credit_of(self, node: NodeId) -> Credit:
         if node in self.facts and not self.facts[node].collects:
             return Credit(0, 0)
-        return self._executor.credit() if node == self.table.me else self.credit.get(node, Credit(0, 0))
+        return self._own_credit if node == self.table.me else self.credit.get(node, Credit(0, 0))
 
     def _spend(self, node: NodeId, *, short: int = 0, long: int = 0) -> None:
         if node != self.table.me:
@@ -193,6 +195,7 @@ class Leasing:
         for _ in range(MAX_TURNS):
             if not self.table.backlog.waiting:
                 return
+            self._own_credit = self._executor.credit()
             room = [self._credit_of(node) for node in self._everyone()]
             item = self.table.backlog.next(
                 short=self._takes_short(room), long=any(credit.long > 0 for credit in room)
@@ -385,19 +388,17 @@ class Leasing:
         must stop, or be leased to it again. Otherwise it goes on while its task is paused, takes a place, and may undo
         the work of another node.
         """
-        for key in keys:
-            self._reclaim(node, key)
         before = self.table.now - LOST_AFTER
         held = set(keys)
         by_batch: dict[tuple[int, str], set[int]] = {}
         for key in keys:
             task = parse(key.task)
             if task is not None:
+                self._reclaim(node, key, task)
                 by_batch.setdefault((task.slot, task.batch), set()).add(task.place)
         for where, groups in self.table.bulk.items():
             for group in groups:
-                overdue = group.overdue(node, before, by_batch.get(where, set()))
-                if overdue:
+                if group.leased and (overdue := group.overdue(node, before, by_batch.get(where, set()))):
                     group.give_back(overdue)
                     self.table.backlog.push(group)
         for work in self.table.tasks.values():
@@ -412,10 +413,9 @@ class Leasing:
                 }
                 self._release(work, lost)
 
-    def _reclaim(self, node: NodeId, key: JobKey) -> None:
+    def _reclaim(self, node: NodeId, key: JobKey, task: TaskId) -> None:
         """Stop the job, or lease it to the node again, if it runs there without a lease."""
-        task = parse(key.task)
-        if task is None or task.slot not in self.table.mine:
+        if task.slot not in self.table.mine:
             return
         work = self.table.tasks.get((task.slot, task.batch, task.place))
         if work is None:

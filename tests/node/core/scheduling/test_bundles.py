@@ -153,6 +153,17 @@ def test_a_bundle_on_another_node_runs_once(lose: type[messages.Message] | None)
     assert (len(other.started), other.core.executor.busy) == (4, 0)
 
 
+def test_many_unconfirmed_successes_are_repeated_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.core.scheduling.executor.REPEAT_AT_ONCE", 2)
+    steward, other, tasks = apart(5)
+    settle(steward, other)
+    succeed(other, other.bundles[0], list(other.jobs))
+    for seconds in (1.5, 0.05, 0.05):
+        other.step(seconds)
+    sent = [told.reports for _, told in other.outbox if isinstance(told, messages.Reports) and told.reports]
+    assert [[report.key.task for report in some] for some in sent] == [tasks[:2], tasks[2:4], tasks[4:]]
+
+
 def test_members_that_are_leased_again_after_their_success_do_not_run() -> None:
     steward, other, tasks = apart()
     settle(steward, other)
