@@ -71,13 +71,17 @@ class Ownership:
         self.regions = Regions(region, config.region_takeover)
         self.config = config
         self.members: Mapping[NodeId, Member] = {}
+        """Replace it as a whole: `live` notices no change within it."""
+        self._live: tuple[object, frozenset[NodeId]] = self.members, frozenset()
         self.placement = Placement((), slots=1)
         self.damping = Damping()
         self.leaving = False
         self._outvoted: dict[int, tuple[str, float]] = {}
 
     def live(self) -> frozenset[NodeId]:
-        return frozenset(node for node, member in self.members.items() if _alive(member))
+        if self._live[0] is not self.members:
+            self._live = self.members, frozenset(node for node, one in self.members.items() if _alive(one))
+        return self._live[1]
 
     def ready(self, node: str, boot: int | None = None) -> bool:
         """Returns True if the node is alive or suspect and announces that it can work. If a boot is given, the

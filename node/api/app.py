@@ -3,8 +3,8 @@ errors into problems.
 """
 
 import logging
+import random
 import re
-import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
@@ -37,7 +37,7 @@ async def name_answer(request: web.Request, response: web.StreamResponse) -> Non
 
 def _request_id(request: web.Request) -> str:
     given = request.headers.get("X-Request-Id", "")
-    return given if _REQUEST_ID.fullmatch(given) else uuid.uuid4().hex
+    return given if _REQUEST_ID.fullmatch(given) else random.randbytes(16).hex()
 
 
 Guard = Callable[[web.Request], Awaitable[None]]

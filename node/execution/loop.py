@@ -131,6 +131,9 @@ class Turn:
     def over(self) -> bool:
         return self._clock() - self._since > TURN
 
+    def restart(self) -> None:
+        self._since = self._clock()
+
     def __len__(self) -> int:
         """How many jobs wait for their next turn."""
         return len(self._passed)
@@ -145,7 +148,7 @@ class Turn:
         await mine
 
     def _begin(self) -> None:
-        self._since = self._clock()
+        self.restart()
         while self._passed:
             first = self._passed.popleft()
             if not first.done():
@@ -211,6 +214,8 @@ class JobLoop(Generic[T]):
     async def _lane(self) -> None:
         turn, task = self._turn, asyncio.current_task()
         assert task is not None
+        if len(self._tasks) == 1:
+            turn.restart()  # no job has run in this round of the event loop
         while self._queue:
             item = self._next()
             self._ready = False

@@ -138,7 +138,7 @@ async def at_once(*questions: Coroutine[Any, Any, T]) -> AsyncIterator[list[asyn
 
 
 REMEMBER = 0.5
-"""Seconds for which the list of regions is kept. Making it takes a millisecond, as it reads all ledgers."""
+"""Seconds for which the list of regions is kept. Making it takes a look at every slot."""
 
 
 class Routes:
@@ -175,7 +175,9 @@ class Routes:
     def _regions(self) -> list[str]:
         members = self.core.ownership.members.values()
         found = {self.core.config.region, *(m.meta.region for m in members if m.state is not State.LEFT)}
-        found.update(region_of(slot) for slot, ledger in self.core.replicator.ledgers.items() if ledger.heads)
+        ledgers, first = self.core.replicator.ledgers, slot_in(self.core.config.region, 0)
+        foreign = ledgers.keys() - range(first, first + self.core.config.slots)
+        found.update(region_of(slot) for slot in foreign if ledgers[slot].heads)
         for facts in self.core.steward.leasing.facts.values():
             found.update(facts.holds)
         return sorted(found)

@@ -6,7 +6,7 @@ every error.
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
@@ -48,20 +48,21 @@ class Checked(msgspec.Struct, frozen=True):
 class SpecChecker:
     """Checks tasks against the installed plugins and the current state of the mesh. Create one per request.
 
+    `context`: a function is called once, when a task names a path, a secret, a program or a node.
     `tenants`: those that an admin has created. `own`: the tenant of the sender's token; all tasks must belong to it.
     """
 
     def __init__(
         self,
         registry: Registry,
-        context: SpecContext,
+        context: SpecContext | Callable[[], SpecContext],
         *,
         tenants: Mapping[str, TenantPolicy] = NOTHING,
         own: str | None = None,
     ) -> None:
         self._plugins = PluginChecker(registry, context)
         self._before: tuple[Shape, TaskSpec] | None = None
-        self._context, self._tenants, self._own = context, tenants, own
+        self._tenants, self._own = tenants, own
         self._isolated: dict[str, PluginChecker] = {}
 
     def plugins_for(self, spec: TaskSpec) -> PluginChecker:
@@ -69,7 +70,9 @@ class SpecChecker:
         if not spec.isolated:
             return self._plugins
         if spec.tenant not in self._isolated:
-            context = context_for(spec.tenant, self._tenants.get(spec.tenant, TenantPolicy()), self._context)
+            context = context_for(
+                spec.tenant, self._tenants.get(spec.tenant, TenantPolicy()), self._plugins.context
+            )
             self._isolated[spec.tenant] = PluginChecker(self._plugins.registry, context)
         return self._isolated[spec.tenant]
 
@@ -150,7 +153,7 @@ class SpecChecker:
     def _finish(self, spec: TaskSpec, problems: Problems, *, single: bool) -> Checked:
         """`single`: the user gave one sink as a table, not a list."""
         self._assign_tenant(spec, problems)
-        check_rules(spec, self._context, problems)
+        check_rules(spec, lambda: self._plugins.context, problems)
         self._check_plugins(spec, problems, single=single)
         problems.raise_any()
         data = _ENCODER.encode(spec)

@@ -50,7 +50,13 @@ class PluginChecker:
     """
 
     registry: Registry
-    context: SpecContext
+    _context: SpecContext | Callable[[], SpecContext]
+
+    @property
+    def context(self) -> SpecContext:
+        if not isinstance(self._context, SpecContext):
+            self._context = self._context()
+        return self._context
 
     def check(
         self, role: str, table: Any, pointer: str, problems: Problems, *, placed: bool

@@ -21,7 +21,7 @@ PAUSE_NEEDS = 3
 """Replicas that `on_partition = "pause"` needs. With two, no side of a partition has a majority."""
 
 
-def check_rules(spec: TaskSpec, context: SpecContext, problems: Problems) -> None:
+def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Problems) -> None:
     """Check everything except plugins."""
     if spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
         _check_schedule(spec, problems)
@@ -31,8 +31,9 @@ def check_rules(spec: TaskSpec, context: SpecContext, problems: Problems) -> Non
     if spec.incremental is not None:
         _check_incremental(spec, problems)
     if spec.on_partition == "pause":
-        _check_voters(spec, context, problems)
-    _check_placement(spec, context, problems)
+        _check_voters(spec, context(), problems)
+    if spec.placement.nodes or spec.placement.region is not None:
+        _check_placement(spec, context(), problems)
     drop_defaults(spec)
 
 

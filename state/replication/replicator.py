@@ -57,7 +57,7 @@ class PendingWrite:
     @property
     def level(self) -> int:
         """The number of disks that hold the write; at most 2 are counted."""
-        return (1 + any(not left for left in self.peers.values())) if self.local else 0
+        return (1 + (set() in self.peers.values())) if self.local else 0
 
     def late(self, now: float, *, stalled: bool) -> bool:
         """Returns True if the write has waited long enough. stalled: this node's log cannot be written, so
@@ -286,7 +286,7 @@ class Replicator:
             self._effects.append(Send(sender, messages.Stored(names)))
 
     def _settle(self, write_id: int, write: PendingWrite, *, late: bool = False) -> None:
-        alone = not any(peer in self.live for peer in write.peers)
+        alone = self.live.isdisjoint(write.peers)
         if late or write.level >= write.want or (write.local and alone):
             del self._writes[write_id]
             self._effects.append(Settled(write_id, write.level))

@@ -16,7 +16,7 @@ from node.core.scheduling.results import Results, acknowledged
 from node.core.scheduling.run import OPEN, LiveRun
 from node.core.scheduling.run_start import opened, prepare
 from node.core.scheduling.state import SchedulerState
-from node.core.scheduling.task import LiveTask, WorkKey, needs_of
+from node.core.scheduling.task import LiveTask, WorkKey
 from node.spec.effective import Kind, bulk_kind, effective
 from sharding.ids import TaskId, of_one_batch
 from state import facts as model
@@ -368,7 +368,6 @@ class Steward:
             before, work.desired = work.priority, wanted
             self.table.rates_changed[key] = work
             work.effective = effective(self.table.replicator.ledger(slot).spec(name, index), wanted)
-            work.needs = needs_of(work.effective.spec, entry.roots, entry.origin)
             if work.priority != before:
                 self.table.backlog.remove(work)
         if work.run is not None:

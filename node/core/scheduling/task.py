@@ -46,7 +46,7 @@ class LiveTask:
     """A task in the memory of its steward; an `Item` of the backlog."""
 
     __slots__ = (
-        "_past", "_speeds", "desired", "due", "effective", "entry", "id", "needs", "over", "queued", "run",
+        "_needs", "_past", "_speeds", "desired", "due", "effective", "entry", "id", "over", "queued", "run",
         "seen_ms", "wake_at",
     )  # fmt: skip
 
@@ -63,7 +63,7 @@ class LiveTask:
         """Runs that this steward has ended, and whose end may not be in the ledger yet."""
         self.seen_ms = 0
         self.wake_at = 0.0
-        self.needs = needs_of(effective.spec, entry.roots, entry.origin)
+        self._needs: tuple[Effective, Needs] | None = None
         self._past: PastRuns | None = None
         self._speeds: Speeds | None = None
 
@@ -83,6 +83,12 @@ class LiveTask:
     @property
     def jobs(self) -> int:
         return 0 if self.run is None else len(self.run.leased())
+
+    @property
+    def needs(self) -> Needs:
+        if self._needs is None or self._needs[0] is not self.effective:
+            self._needs = self.effective, needs_of(self.effective.spec, self.entry.roots, self.entry.origin)
+        return self._needs[1]
 
     @property
     def past(self) -> PastRuns:

@@ -124,7 +124,7 @@ class TaskRouter:
     def checker(self, own: str | None = None) -> SpecChecker:
         """Checks specs by what this node and the mesh have now. `own`: the tenant of the sender's token."""
         host = self._host
-        return SpecChecker(host.registry, host.health.spec_context(), tenants=host.quotas.tenants, own=own)
+        return SpecChecker(host.registry, host.health.spec_context, tenants=host.quotas.tenants, own=own)
 
     # ---- routing
 
