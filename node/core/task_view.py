@@ -154,6 +154,9 @@ class TaskReader:
         """The runs that are kept, oldest first."""
         return [self._run(name) for name in self._names()]
 
+    def has_run(self, name: str) -> bool:
+        return name in self._names()
+
     def _names(self) -> list[str]:
         names = {*self.facts.runs, *[FIRST_RUN] * (self.id.place in self.entry.done)}
         if summaries := self.facts.summaries:

@@ -73,7 +73,13 @@ class TaskReads:
     async def shards(self, arguments: dict[str, Any]) -> Any:
         """Nodes of protocol 1 name no page, and expect a plain list."""
         page, by_state = slice(*arguments.get("page", [None])), bool(arguments.get("by_state"))
-        found = plain(self.reader(arguments["id"]).shards(arguments.get("run"), page, by_state=by_state))
+        task, run = arguments["id"], arguments.get("run")
+        reader = self.reader(task)
+        if run and not reader.has_run(run):
+            raise refuse(
+                404, "not-found", f"task {task} has no run {run!r}; `collect show {task} --runs` lists them"
+            )
+        found = plain(reader.shards(run, page, by_state=by_state))
         return {"items": found} if "page" in arguments else found
 
     async def coverage(self, arguments: dict[str, Any]) -> Any:

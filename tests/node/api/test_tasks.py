@@ -292,7 +292,9 @@ async def test_a_closer_look(client: Client, http: ClientSession, partial: Task)
     (run,) = await client.runs(task)
     assert (run.state, run.records.written, run.records.dead) == ("partial", 3, 1100)
     assert {shard.run for shard in await client.shards(task, run=run.id)} == {run.id}
-    assert await client.shards(task, run="none") == []
+    async with http.get(f"/v1/tasks/{task}/shards?run=none") as response:
+        assert response.status == 404
+        assert "has no run 'none'" in await response.text()
     assert {error.code for error in await client.errors(task)} == {"malformed"}
     assert (await client.why(task)).reasons[0] == "it is over: partial"
     page = await client.dead_letters(task, limit=2)
