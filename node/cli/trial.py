@@ -44,7 +44,7 @@ def try_task(
         collect try weather.toml
     """
     from node.config.config import ConfigError, load
-    from node.spec.destination import destination
+    from node.spec.destination import destinations
 
     (label, spec), *more = read_specs(file)
     if more:
@@ -56,7 +56,7 @@ def try_task(
     tasks = _checked(label, spec, settings)
     seen = asyncio.run(_try(tasks[0], settings, max(1, records)))
     folders = {name: str(root.path) for name, root in settings.roots.items()}
-    seen.sinks = [destination(sink, folders) for task in tasks for sink in task.spec.sink]
+    seen.sinks = [line for task in tasks for line in destinations(task.spec, folders)]
     if output == "table":
         _show(seen)
     else:

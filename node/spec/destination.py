@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from node.schema import PluginTable
+from node.schema import PluginTable, TaskSpec
 from node.spec.plugins import split_path
 from node.spec.problems import shown
 
@@ -13,8 +13,15 @@ PLACES = (
 """Options of sinks that name a place."""
 
 
-def destination(sink: PluginTable, folders: Mapping[str, str]) -> str:
-    """The plugin and the places that its options name. `folders`: root name -> absolute path."""
+def destinations(spec: TaskSpec, folders: Mapping[str, str]) -> list[str]:
+    """For each sink, the plugin and the places that its options name. `folders`: root name -> absolute path.
+
+    The paths of an isolated task stay relative: a tenant must not learn the folders of the host.
+    """
+    return [_destination(sink, {} if spec.isolated else folders) for sink in spec.sink]
+
+
+def _destination(sink: PluginTable, folders: Mapping[str, str]) -> str:
     named = [(name, sink[name]) for name in PLACES if isinstance(sink.get(name), str)]
     places = [_absolute(value, folders) if name == "path" else value for name, value in named]
     return " ".join([sink["plugin"], *(str(shown(place)) for place in places)])

@@ -11,7 +11,7 @@ from node.services.tasks.control import ANEW, identity
 from node.services.tasks.router import TaskRouter
 from node.services.tasks.submit import goes_on, name_taken, without_range
 from node.spec.check import Checked
-from node.spec.destination import destination
+from node.spec.destination import destinations
 from node.spec.difference import differences
 from node.spec.effective import lower_bound, wanted_ranges
 from node.spec.schedule import first_start
@@ -40,7 +40,7 @@ class SubmitPlans:
         found = SubmitPlan(
             name=checked.name,
             tenant=checked.tenant,
-            sinks=[destination(sink, folders) for sink in spec.sink],
+            sinks=destinations(spec, folders),
             warnings=self._tasks.roots.warnings(spec),
         )
         known = await self._known(checked)

@@ -22,7 +22,7 @@ from node.service import Host
 from node.services.tasks.router import TaskRouter
 from node.services.tasks.routes import refused_if_invalid
 from node.spec.check import Checked
-from node.spec.destination import destination
+from node.spec.destination import destinations
 
 AT_ONCE = 2
 """Trials of one tenant on one node."""
@@ -49,7 +49,7 @@ class Trials:
             raise refuse(503, "unanswered", f"{silence}; try again") from None
         found = msgspec.convert(answer, Sample)
         folders = self._tasks.checker().plugins_for(first.spec).context.folders
-        found.sinks = [destination(sink, folders) for checked in specs for sink in checked.spec.sink]
+        found.sinks = [line for checked in specs for line in destinations(checked.spec, folders)]
         return found
 
     def _node_for(self, checked: Checked) -> NodeId:

@@ -39,6 +39,7 @@ async def test_records_are_transformed_and_cut_and_hold_no_secret(node: RunningN
     assert (len(found.records), len(first), len(first["long"])) == (RECORDS, FIELDS, LONGEST)
     assert (first["id"], first["echo"], sum(found.left_out.values())) == (str(2**70), '["***"]', 1)
     assert first["iban"] != record["iban"]
+    assert found.sinks == ["jsonl out"]
     assert not (node.root / "tenants/taster/out").exists()
 
 
@@ -52,6 +53,7 @@ async def test_a_tenant_reaches_nothing_of_others(node: RunningNode, owner: Clie
         for task, reason in (
             (copying("../../theirs.jsonl"), "path"),
             (copying("link.jsonl"), "path"),
+            (copying("missing.jsonl"), "no such file"),
             (local, "networks"),
             (reading("http", url="https://example.org", headers={"a": {"secret": "THEIRS"}}), "THEIRS"),
             ({**SMALL, "tenant": "taster"}, "your token is for"),
@@ -60,6 +62,7 @@ async def test_a_tenant_reaches_nothing_of_others(node: RunningNode, owner: Clie
             with pytest.raises(ProblemError) as refused:
                 await tried(client, task)
             assert reason in str(refused.value.problem)
+            assert str(node.root) not in str(refused.value.problem)
 
 
 async def test_a_queue_is_not_read(owner: Client, redis: str) -> None:
