@@ -51,7 +51,7 @@ help:
 	@echo "make deploy-test  build the image, kill and replace its containers under load (needs podman, kubectl)"
 	@echo "make sidecar-test  three nodes under load, each behind a proxy with mutual TLS (needs root, haproxy)"
 	@echo "make upgrade-test  PREVIOUS=the latest tag: upgrade three nodes under load, from its wheel to that of this tree"
-	@echo "make install-test  install the wheel with pipx on a minimal Debian, and run a task (needs root, mmdebstrap)"
+	@echo "make install-test  install on a minimal Debian as the guides say: pip, pipx, systemd (needs root, mmdebstrap, systemd-nspawn)"
 	@echo "make dist   build wheel and sources into dist/; the same commit gives the same bytes"
 	@echo "make bench-tenants  what a token costs, and how tenants share three nodes"
 	@echo "make connectors  real Singer taps and targets, an Airbyte manifest and a crawl of python3-doc, each killed once"
@@ -167,7 +167,7 @@ sidecar-test: $(VENV)/ready
 	$(BIN)/python -m pytest -q -s tests/sidecar.py
 
 upgrade-test install-test: %-test: $(VENV)/ready
-	$(BIN)/python -m pytest -q -s tests/release.py::test_$*
+	$(BIN)/python -m pytest -q -s tests/release.py -k test_$*
 
 dist: $(VENV)/ready
 	$(BIN)/python -m build --no-isolation

@@ -1,11 +1,10 @@
-"""`make deploy-test`: the files of examples/deploy in the hands of real tools. It uses the ports of compose.yaml.
+"""`make deploy-test`: runs the commands and files of examples/deploy. It uses the ports of compose.yaml.
 
 BASE names another base image.
 """
 
 import asyncio
 import os
-import shutil
 import subprocess
 import uuid
 from collections.abc import Iterator
@@ -15,14 +14,22 @@ from pathlib import Path
 import pytest
 
 from node.client.client import Client
-from node.security.keys import new_cluster_key
+from tests.docs.blocks import DEPLOYING, commands
 from tests.scenarios.mesh import until
 from tests.test_deploy import DEPLOY
 
 URLS = {"a": "http://127.0.0.1:8700", "b": "http://127.0.0.1:8710", "c": "http://127.0.0.1:8720"}
 TASK = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
 PROJECT = f"collect-test-{uuid.uuid4().hex[:8]}"
-COMPOSE = f"podman-compose --in-pod false -p {PROJECT}"
+COMPOSE = f"podman-compose --in-pod false -p {PROJECT} -f examples/deploy/compose.yaml"
+LOCAL = {
+    "docker compose -f examples/deploy/compose.yaml": COMPOSE,
+    "exec a": "exec -T a",
+    "push registry.example/collect-node": f"push {PROJECT} dir:registry",
+    "registry.example/collect-node": PROJECT,
+    "kubectl apply -k": "kubectl kustomize --output all.yaml",
+}
+"""Parts of the commands in the README, and what replaces them on this host."""
 
 
 def sh(line: str) -> str:
@@ -33,27 +40,35 @@ async def do(line: str) -> str:
     return await asyncio.to_thread(sh, line)
 
 
+def _here(line: str) -> str:
+    for shown, local in LOCAL.items():
+        line = line.replace(shown, local)
+    return line
+
+
 @pytest.fixture(autouse=True)
-def _copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(shutil.copytree(DEPLOY, tmp_path / "deploy"))
-    for path in ("cluster.key", "kubernetes/cluster.key"):
-        Path(path).write_text(new_cluster_key().text())
-    sh(
-        f"chmod 644 cluster.key; mkdir -pm 777 work; sed -i 's/image: collect-node/image: {PROJECT}/' compose.yaml"
-    )
+def _clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sh(f"cd {DEPLOY.parents[1]} && git ls-files -z | xargs -0 cp --parents -t {tmp_path}")
+    monkeypatch.chdir(tmp_path)
+    sh(f"sed -i 's/image: collect-node/image: {PROJECT}/' examples/deploy/compose.yaml")
+    if "BASE" in os.environ:
+        sh('sed -i "s|^ARG BASE=.*|ARG BASE=$BASE|" examples/deploy/Containerfile')
 
 
 def test_the_manifests_fit_the_schemas_of_kubernetes() -> None:
-    said = sh("kubectl kustomize kubernetes > all.yaml && kubernetes-validate --strict all.yaml")
-    assert "statefulset" in said.lower()
+    """There is no cluster, so `kubectl exec` is left out."""
+    for line in commands(DEPLOYING, "Kubernetes"):
+        if not line.startswith("kubectl exec"):
+            sh(_here(line))
+    assert "statefulset" in sh("kubernetes-validate --strict all.yaml").lower()
 
 
 @pytest.fixture
 def containers() -> Iterator[None]:
-    base = "--build-arg BASE" if "BASE" in os.environ else ""
-    sh(f"podman build {base} -f Containerfile -t {PROJECT} {DEPLOY.parents[1]}")
+    *start, ask = map(_here, commands(DEPLOYING, "Containers on one host"))
     try:
-        sh(f"{COMPOSE} up --detach --no-build")
+        sh(" && ".join(start))
+        sh(f"timeout 180 sh -c 'until {ask} | grep alive; do sleep 2; done'")
         yield
     finally:
         sh(f"{COMPOSE} down --volumes")
@@ -84,7 +99,9 @@ async def test_three_containers_bear_a_kill_and_a_new_image() -> None:
         load = asyncio.create_task(_load(client, accepted))
         await do(f"sleep 3; podman kill {PROJECT}_a_1; sleep 15; podman start {PROJECT}_a_1")
         await whole()
-        await do(f"printf 'FROM {PROJECT}\\nENV RELEASE=2' | podman build -t {PROJECT} -f - work")
+        await do(
+            f"printf 'FROM {PROJECT}\\nENV RELEASE=2' | podman build -t {PROJECT} -f - examples/deploy/work"
+        )
         for name in URLS:
             container = f"{PROJECT}_{name}_1"
             assert await do(f"podman stop {container} >&2; podman wait {container}") == "0"

@@ -4,6 +4,7 @@ A page marks such a part with the comments `<!-- generated: NAME -->` and `<!-- 
 "commands", "node flags", "settings", "plugins", or a kind and a name of a plugin, such as "sink csv".
 """
 
+import functools
 import re
 import sys
 import tomllib
@@ -101,6 +102,7 @@ def plugins_of(*projects: Path) -> Registry:
     return registry
 
 
+@functools.cache
 def _infos() -> list[PluginInfo]:
     return plugins_of(ROOT).describe()
 

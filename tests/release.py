@@ -6,6 +6,7 @@ PREVIOUS names the revision to upgrade from. The default is the latest tag befor
 import asyncio
 import os
 import random
+import re
 import shutil
 import signal
 import subprocess
@@ -17,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from node.backup.objects import new_keys
+from tests.docs.blocks import DEPLOYING, INSTALLING, blocks, commands
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import Mesh, Node, Place, cluster, finished, submit, until
 from tests.wheel import SOURCE, run
@@ -28,16 +30,24 @@ GROWING = {
     "name": "growing", "mode": "incremental", "incremental": {"field": "n"},
     "source": {"plugin": "jsonl", "path": "growing.jsonl"}, "sink": {"plugin": "jsonl", "path": "growing"},
 }  # fmt: skip
+TRUSTED = "/etc/ssl/certs/ca-certificates.crt"
 FIRST_STEPS = """
-pipx install "$(ls /srv/*.whl)[all]"
-export PATH=$HOME/.local/bin:$PATH
 collect-node --version
-cd work
 collect-node --no-mdns --http 127.0.0.1:0 --mesh 127.0.0.1:0 > node.log &
 until grep -q ^http node.log; do kill -0 $!; sleep 1; done
 collect submit examples/weather.toml --wait --url $(sed -n 's/^http *//p' node.log)
 kill $!; wait $!
 cat out/weather/*.jsonl | wc -l
+"""
+FIRST_HOST = """
+export HOME=/root PATH=/opt/collect-node/bin:$PATH
+collect-node --name first --http 127.0.0.1:8710 --mesh 127.0.0.1:8711 > /root/node.log 2>&1 &
+until TOKEN=$(collect token join --url 127.0.0.1:8710 | grep -om1 'cm1-[^ ]*'); do kill -0 $!; sleep 1; done
+"""
+UNDER_SYSTEMD = """
+systemctl restart collect-node
+cp -r /etc/skel/work/examples /srv/collect
+sudo -Hu collect /opt/collect-node/bin/collect submit /srv/collect/examples/weather.toml --wait
 """
 
 
@@ -134,21 +144,58 @@ async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             assert f"start {VERSION} or later" in said
 
 
-def test_install(tmp_path: Path) -> None:
-    """A user of a minimal Debian installs the wheel with pipx, and collects the weather. DEBIAN: a ready tree."""
-    debian = Path(os.environ.get("DEBIAN") or tmp_path / "debian")
-    if not debian.exists():
-        subprocess.run(["mmdebstrap", "--variant=minbase", "--include=pipx", "bookworm", debian], check=True)
-    trusted = "/etc/ssl/certs/ca-certificates.crt"
-    for name in (trusted, "/etc/hosts"):  # it reaches the packages as this host does
-        shutil.copy(name, f"{debian}{name}")
-    wheel_of(SOURCE, debian / "srv")
-    shutil.copytree(SOURCE / "examples", debian / "etc/skel/work/examples", dirs_exist_ok=True)
-    user = f"user{os.getpid()}"
+@pytest.fixture(scope="module")
+def debian(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A minimal Debian. Its user `ada` has this repository and its wheel in `work`. DEBIAN: a ready tree to copy."""
+    tree = tmp_path_factory.mktemp("install") / "debian"
+    make = ["mmdebstrap", "--variant=minbase", "--include=pipx,sudo,systemd", "bookworm"]
+    subprocess.run(
+        [*(["cp", "-a", os.environ["DEBIAN"]] if "DEBIAN" in os.environ else make), tree], check=True
+    )
+    for name in (TRUSTED, "/etc/hosts"):  # it reaches the packages as this host does
+        shutil.copy(name, f"{tree}{name}")
+    wheel_of(SOURCE, work := tree / "etc/skel/work")
+    run("cp", "--parents", *run("git", "ls-files", cwd=SOURCE).splitlines(), work, cwd=SOURCE)
+    (tree / "etc/sudoers.d/ada").write_text("ada ALL=NOPASSWD: ALL\n")
+    terminal(tree, "root", "useradd --create-home --shell /bin/bash ada")
+    return tree
+
+
+def terminal(debian: Path, user: str, *lines: str) -> str:
+    """What the lines print in a new terminal. Each must succeed."""
     inside = ["unshare", "--pid", "--kill-child", "--mount-proc", f"--root={debian}"]
-    run(*inside, "useradd", "--create-home", user, cwd=tmp_path)
-    script = f"set -e; export PIP_CERT={trusted}{FIRST_STEPS}"
-    said = subprocess.check_output([*inside, "su", "-", user, "-c", script], text=True, timeout=1200)
-    print(said)
+    script = "\n".join([f"set -ex; export PIP_CERT={TRUSTED}", *lines])
+    print(said := subprocess.check_output([*inside, "su", "-", user, "-c", script], text=True, timeout=1200))
+    return said
+
+
+def test_install_with_pipx(debian: Path) -> None:
+    terminal(debian, "ada", "cd work", *commands(INSTALLING[0]))
+    said = terminal(debian, "ada", "cd work", FIRST_STEPS)
     assert VERSION in said
     assert said.split()[-1] == "26115"
+
+
+def test_install_from_a_clone_with_plugins(debian: Path) -> None:
+    lines = [line for page in INSTALLING[1:] for line in ("cd ~/work", *commands(page))]
+    assert "1 passed" in terminal(debian, "ada", "cd work", commands(SOURCE / "README.md")[0], *lines)
+
+
+def test_install_under_systemd(debian: Path) -> None:
+    """The tree boots in a network of its own. The unit joins a mesh, restarts, and runs a task."""
+    install, *start = blocks(DEPLOYING, "sh", "systemd")
+    terminal(debian, "root", "cd /etc/skel/work", install)
+    steps = ["exec > /said 2>&1; cd /mnt", FIRST_HOST, *start, UNDER_SYSTEMD]
+    (debian / "steps").write_text("".join(steps).replace("cm1-…", "$TOKEN"))
+    boot = [
+        "systemd-nspawn",
+        "--boot",
+        "--private-network",
+        "--register=no",
+        "--keep-unit",
+        "--console=passive",
+    ]
+    subprocess.run(["timeout", "600", *boot, "-D", debian, 'systemd.run="/bin/sh -e /steps"'], check=False)
+    print(said := (debian / "said").read_text())
+    assert re.search(r"first +alive", said)
+    assert re.search(r"succeeded +100% +26,115 records", said)

@@ -17,9 +17,11 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from redis import Redis
 
+from node.cli import app
 from node.client.client import ProblemError
 from tests.connectors.programs import installed
 from tests.docs import shop
+from tests.docs.blocks import GUIDES, commands
 from tests.docs.tasks import WITH_CONNECTORS, run_tasks
 from tests.plugins.databases import Base
 from tests.plugins.http_server import serving
@@ -243,6 +245,13 @@ async def test_a_crawl_finds_what_wget_finds(tmp_path: Path) -> None:
         pages = sorted(url.split("/", 3)[3] for url in stored(mesh, "url"))
         print(f"\npython3-doc: {len(pages)} pages")
         assert pages == await asyncio.to_thread(found_by_wget, url, tmp_path / "wget")
+
+
+def test_the_installations_of_the_documentation(tmp_path: Path) -> None:
+    for line in (line for page in GUIDES for line in commands(page) if "connectors install" in line):
+        words = line.split()
+        assert app.run([*words[1:], "--data-dir", str(tmp_path)]) == 0, line
+        subprocess.run([tmp_path / "connectors" / words[3] / "bin" / words[3], "--help"], check=True)
 
 
 async def test_the_tasks_of_the_documentation(tmp_path: Path, mariadb: str, api: str) -> None:

@@ -1,1 +1,1 @@
-"""The documentation is true: its reference is made from the code, its tasks collect records, its commands work."""
+"""The documentation is true, and every example is run. `test_stock.py` says which test runs which kind of example."""

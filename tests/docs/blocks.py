@@ -1,18 +1,47 @@
 """The examples on the pages of the documentation."""
 
 import re
+import textwrap
+import tomllib
 from pathlib import Path
 
 from tests.reference import PAGES, ROOT
 
+DOCS = ROOT / "docs"
 PLUGIN = ROOT / "examples" / "plugin"
-TEXTS = [ROOT / "README.md", ROOT / "examples" / "README.md", PLUGIN / "README.md", *PAGES]
+DEPLOYING = ROOT / "examples" / "deploy" / "README.md"
+TEXTS = [ROOT / "README.md", *sorted(ROOT.glob("examples/**/*.md")), *PAGES]
 TUTORIALS = [["README.md", "docs/tutorial.md"], ["examples/README.md"]]
 """Pages that a reader follows from top to bottom, in one terminal."""
 GUIDES = [page for page in TEXTS if not any(page == ROOT / name for names in TUTORIALS for name in names)]
 """Pages from which a reader takes single examples."""
-BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+INSTALLING = [DOCS / "releasing.md", DOCS / "writing-plugins.md", PLUGIN / "README.md"]
+"""Their commands install packages. `make install-test` runs them."""
+
+BLOCK = re.compile(r"^ *```([^\n]*)\n(.*?)^ *```$|(?<=\n\n)((?:    [^\n]*\n)+)", re.DOTALL | re.MULTILINE)
+COMMAND = re.compile(r"^(?:[^'\"\n#]|'[^']*'|\"[^\"]*\")+", re.MULTILINE)
 
 
-def blocks(page: Path, language: str) -> list[str]:
-    return [text for kind, text in BLOCK.findall(page.read_text()) if kind == language]
+def examples(page: Path, section: str = "") -> list[tuple[str, str]]:
+    """Language and text of each block, of the whole page or below one heading. An indented block is `sh`."""
+    text = page.read_text()
+    if section:
+        text = text.split(f"\n## {section}\n")[1].split("\n## ")[0]
+    return [
+        ("sh" if indented else language, textwrap.dedent(fenced or indented))
+        for language, fenced, indented in BLOCK.findall(f"\n{text}")
+    ]
+
+
+def blocks(page: Path, language: str, section: str = "") -> list[str]:
+    return [text for kind, text in examples(page, section) if kind == language]
+
+
+def commands(page: Path, section: str = "") -> list[str]:
+    """Without their comments."""
+    return [line.strip() for line in COMMAND.findall("".join(blocks(page, "sh", section)))]
+
+
+def configurations(page: Path) -> list[str]:
+    """The parts of a node.toml."""
+    return [text for text in blocks(page, "toml") if not tomllib.loads(text).keys() & {"source", "contexts"}]

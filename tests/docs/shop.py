@@ -51,7 +51,12 @@ async def site(request: web.Request) -> web.Response:
         return web.Response(text=text, content_type=kind)
     if request.path.startswith("/reports"):
         return web.json_response({"id": 1, "status": "DONE", "url": str(request.url.with_path("/orders"))})
-    return web.json_response([ORDER])
+    if request.path == "/oauth/token":
+        return web.json_response({"access_token": "guest"})
+    if request.path == "/pages":
+        more = {"meta": {"next_cursor": "2"}, "paging": {"next": f"{request.url}?cursor=2"}}
+        return web.json_response({"items": [{"id": 2}]} if request.query else {"items": [ORDER], **more})
+    return web.json_response([ORDER] if request.query.get("page", "1") == "1" else [])
 
 
 def fill_mysql(base: Base) -> None:

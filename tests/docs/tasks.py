@@ -4,20 +4,35 @@ import asyncio
 import json
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 
 from node.cli import app
 from node.schema import TERMINAL, Run
 from tests.docs import shop
-from tests.docs.blocks import GUIDES, blocks
+from tests.docs.blocks import DOCS, GUIDES, blocks
 from tests.plugins.http_server import serving
 from tests.scenarios.mesh import Mesh, look, until
+
+
+def _around(part: str) -> str:
+    """A task with these options of the plugin `http`."""
+    source, sink = (
+        f'[{role}]\nplugin = "http"\nurl = "https://example.org/orders"\n' for role in ("source", "sink")
+    )
+    if "next =" in part:
+        source = source.replace("orders", "pages") + 'records = "items"\n'
+    return source + sink + part if "batch" in part else sink + source + part
+
 
 TASKS = {
     f"{page.stem.lower()}-{number}": text
     for page in GUIDES
     for number, text in enumerate(blocks(page, "toml"), 1)
     if "source" in tomllib.loads(text)
+} | {
+    f"part-{number}": _around(part)
+    for number, part in enumerate(blocks(DOCS / "plugins/http.md", "toml part"))
 }
 WITH_CONNECTORS = {name for name, text in TASKS.items() if re.search('plugin = "(singer|airbyte)"', text)}
 """`make connectors` installs their programs and runs them."""
@@ -25,15 +40,18 @@ WITH_SERVERS = {name for name, text in TASKS.items() if re.search(r'"(?!http)\w+
 SECRETS = frozenset(re.findall(r'secret = "(\w+)"', "".join(TASKS.values())))
 
 
-async def run_tasks(mesh: Mesh, names: set[str], addresses: Mapping[str, str]) -> None:
+async def run_tasks(
+    mesh: Mesh, names: set[str], addresses: Mapping[str, str], then: Sequence[str] = ()
+) -> None:
     """Start the node of `mesh`. Each task must write records and reject none. Each secret is `guest`.
 
     `addresses`: patterns in the tasks, and what replaces them. `NAME` in a replacement is the name of the task.
+    `then`: commands that must succeed soon after the tasks.
     """
     assert names
     shop.write_files(mesh.root)
     with mesh.config.open("a") as config:
-        config.write('[network]\nallow = ["127.0.0.1"]\n')
+        config.write('[network]\nallow = ["127.0.0.1"]\n[resources]\nworkers = 1\n')
     (node,) = mesh.nodes
     node.settle(node.place._replace(wrap=["env", *(f"COLLECT_SECRET_{name}=guest" for name in SECRETS)]))
     async with serving() as site, mesh:
@@ -42,16 +60,23 @@ async def run_tasks(mesh: Mesh, names: set[str], addresses: Mapping[str, str]) -
             r'https://[^/"]+': site.url(""),
             '"out/': '"out/NAME/',
             r"every \d+\w": "every 365d",
+            "records = 1000000": "records = 1000",
             **addresses,
         }
         await _collect(mesh, "config", "set", "rates.shop", "50/s")
         started = [task for name in sorted(names) for task in await _start(mesh, name, local)]
         errors = {task: error for task in started if (error := await _error(mesh, task))}
         assert not errors, errors
+        for line in then:
+            await until(partial(_succeeds, mesh, *line.split()), line, 180, 1)
+
+
+async def _succeeds(mesh: Mesh, *words: str) -> bool:
+    return await asyncio.to_thread(app.run, [*words, "--url", mesh.nodes[0].url]) == 0
 
 
 async def _collect(mesh: Mesh, *words: str) -> None:
-    assert await asyncio.to_thread(app.run, [*words, "--url", mesh.nodes[0].url]) == 0, words
+    assert await _succeeds(mesh, *words), words
 
 
 async def _start(mesh: Mesh, name: str, addresses: Mapping[str, str]) -> list[str]:

@@ -1,29 +1,39 @@
-"""The commands of the guides work. Each page gets a node that has the tasks, files and settings that they name."""
+"""The commands of the guides work, in a mesh that has the tasks, files and settings that they name."""
 
-import contextlib
 import json
 import os
 import re
-import shlex
-import subprocess
 import sys
+import sysconfig
 import time
+import zipfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, ExitStack, closing, contextmanager, nullcontext
+from html import unescape
 from pathlib import Path
+from typing import TypeVar
+from urllib.request import urlopen
 
 import pytest
 
-from node.cli.app import build, run
-from tests.docs.blocks import BLOCK, GUIDES
+from tests.docs import shop
+from tests.docs.blocks import DEPLOYING, DOCS, GUIDES, INSTALLING, blocks, commands
+from tests.docs.terminal import PATIENCE, Terminal
 from tests.node.cli.conftest import PAUSES
+from tests.node.provider import provider_of
 from tests.node.running import RunningNode, ready
+from tests.plugins.http_server import serving
 from tests.servers import program
 
-COMMAND = re.compile(
-    r"^(?:    )?(?:cat \S+ \| )?((?:collect|curl) (?:[^'\"\n#]|'[^']*'|\"[^\"]*\")*)", re.MULTILINE
-)
-ELSEWHERE = "alert (normal|test)|bench|connectors|drain|login|open|token re.*-node|top"
-"""These need a terminal, a browser, the internet, more nodes or past runs. Here they are only parsed."""
+T = TypeVar("T")
+
+REFERENCE = DOCS / "commands.md"
+PAGES = [page for page in GUIDES if commands(page) and page not in (REFERENCE, DEPLOYING, *INSTALLING)]
+LAST = ("collect-node(?! --verify)|collect (drain|token re.*-node)", "collect-node --verify|cp -a")
+"""These come after all other commands: first those that change the members, then those that need a stopped node."""
+CONNECTORS = "collect connectors install .*--package"
+"""`make connectors` runs these, with the real packages."""
 BEFORE = {
     "(pause|cancel|set) weather": ["delete weather --yes", "submit slow.toml"],
     "resume weather": ["pause weather"],
@@ -41,19 +51,33 @@ BEFORE = {
     "resources allocate": ["config set concurrency.shop '{max = 4}'"],
     "tenant set": ["tenant create sales"],
     "alert (show|ack|resolve)": ["alert send 'It rains'"],
+    "alert test": ["config set alerts.receivers.ops '{url = \"https://chat.example.org\"}'"],
+    "alert normal": ["submit unusual.toml --wait"],
+    "move orders": ["submit moving.toml --wait"],
+    "top": ["submit weather.toml"],
 }
 """What has to happen first."""
 LOCAL = {
     r"\bTASK\b": "weather",
-    r"s3://backups\S*|/mnt/backup": "backup",
+    r"s3://backups\S*|/mnt/backup": "vault",
     r"--at \S+": "--at 0s",
     "backup key backup.key": "backup key another.key",
-    "/etc/prometheus/": "",
+    "/etc/prometheus/|/media/keys/|(?<=--data-dir )/tmp/": "",
     "edited.jsonl": "bad.jsonl",
-    "move orders --context": "move sales --context",
+    "move orders": "move moving",
+    "alert normal orders": "alert normal unusual",
     "rollback 41": "rollback 1",
-    r"\$AUTH": "Authorization: Bearer $(cat .lab/api.token)",
+    r"\bNODE\b|(?<=--name )b\b": "berlin",
+    "/mnt/copy": "~/.local/share/collect-node",
+    "~/": "host-0/",
+    r":871\d": ":0",
+    "mail.example.org": "127.0.0.1",
+    "collect login": "collect login --port 0",
+    "connectors install": "connectors install --python ./python",
+    r"(bench \w+ --\w+) \d+": r"\1 20",
+    "^curl": "curl --fail",
 }
+"""Patterns in the commands, and what replaces them on this host."""
 IDS = {"3f2a9c01b7de": "alert list", "81c0d2e95a47": "alert silences", "4f1c": "token list"}
 """The ids in the examples, and the commands that list real ids."""
 WEATHER = 'name = "weather"\nsource = {plugin = "csv", path = "in.csv"}\nsink = {plugin = "jsonl", path = "weather"}\n'
@@ -68,68 +92,80 @@ FILES = {
     "orders.toml": WEATHER.replace("weather", "orders")
     + 'mode = "incremental"\nincremental = {field = "at"}',
     "tasks.jsonl": '{"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}',
-    "task.toml": WEATHER,
+    "moving.toml": WEATHER.replace("weather", "moving"),
+    "unusual.toml": 'name = "unusual"\nsource = {plugin = "bench", records = 7}\nsink.plugin = "discard"\n'
+    "expect.max_records = 5",
+    "token.txt": "guest",
+    "python": f'#!/bin/sh\nexec "{sys.executable}" "$@" --without-pip',
 }
 
 
-def commands(page: Path) -> list[str]:
-    text = BLOCK.sub(lambda block: block[2] if block[1] == "sh" else "", page.read_text())
-    return [line.strip() for line in COMMAND.findall(text)]
+class Reader:
+    """Follows the guides in the folder of the mesh `lab`. `site` stands for all web servers."""
 
+    def __init__(self, terminal: Terminal, lab: RunningNode, site: str) -> None:
+        self.terminal, self._lab = terminal, lab
+        self._local = LOCAL | {
+            r"[\w:/.-]+:8700": lab.url,
+            r"https://\w+.example.org|http://alertmanager:9093": site,
+        }
 
-class Terminal:
-    """Runs commands in the current folder. `collect` runs in this process, because each start would take a second."""
+    def follow(self, line: str) -> None:
+        """A reader pauses between commands: meanwhile a run ends, or the backup catches up. So try again."""
+        end, terminal = time.monotonic() + PATIENCE, self.terminal
+        if line.startswith("curl") and "TOKEN" in line:
+            line = line.replace("TOKEN", str(json.loads(terminal.output)["token"]))
+        with _on(self._lab, provider_of(self._lab)) if "collect login" in line else nullcontext():
+            while code := self._try(line):
+                assert time.monotonic() < end, f"{line}: exit code {code}\n{terminal.output}{terminal.errors}"
+                time.sleep(0.5)
 
-    def __init__(self, capture: pytest.CaptureFixture[str]) -> None:
-        self._capture = capture
-        self.output = self.errors = ""
+    def _try(self, line: str) -> int:
+        self._prepare(line.replace(" TASK", " weather").removeprefix("collect "))
+        code = self.terminal.enter(self._filled_in(line))
+        return 0 if "compare" in line and "THERE" in self.terminal.output else code  # 1: the meshes differ
 
-    def collect(self, line: str) -> int:
-        words, _, file = line.partition(" > ")
-        code = run(shlex.split(words))
-        self.output, self.errors = self._capture.readouterr()
-        if file:
-            Path(file).touch(mode=0o600)
-            Path(file).write_text(self.output)
-        return code
-
-    def curl(self, line: str) -> int:
-        line = re.sub(r"(http://)?(localhost|127.0.0.1):8700", os.environ["COLLECT_URL"], line)
-        if "TOKEN" in line:
-            line = line.replace("TOKEN", str(json.loads(self.output)["token"]))
-        done = subprocess.run(
-            ["bash", "-c", f"{program('curl')} --fail {line}"], capture_output=True, text=True, check=False
-        )
-        self.output, self.errors = done.stdout, done.stderr
-        return done.returncode
-
-    def example(self, line: str) -> int:
-        """Run a line of a page, and return its exit code."""
-        for pattern, local in LOCAL.items():
-            line = re.sub(pattern, local, line)
-        name, line = line.replace("https://node-a:8700", os.environ["COLLECT_URL"]).split(" ", 1)
-        if name == "curl":
-            return self.curl(line)
-        if re.match(ELSEWHERE, line):
-            words = shlex.split(line)
-            build(words).parse_args(words, exit_on_error=False)
-            return 0
+    def _prepare(self, line: str) -> None:
         for step in (step for pattern in BEFORE if re.match(pattern, line) for step in BEFORE[pattern]):
-            self.collect(step)
+            self.terminal.collect(self._filled_in(step))
+        if "berlin" in line and not self.terminal.nodes:
+            self.follow("collect-node --name b --join cm1-…")
+        if "--forget" in line:
+            for node in self.terminal.nodes:
+                if "berlin" in str(node.args):
+                    node.kill()
+
+    def _filled_in(self, line: str) -> str:
+        for pattern, local in self._local.items():
+            line = re.sub(pattern, local, line)
         for shown in IDS.keys() & line.split():
-            self.collect(f"{IDS[shown]} -o jsonl")
-            line = line.replace(shown, json.loads(self.output.splitlines()[0])["id"])
-        code = self.collect(line)
-        return 0 if line.startswith("compare") and "THERE" in self.output else code  # 1: the meshes differ
+            line = line.replace(shown, self._printed(f"{IDS[shown]} -o jsonl", r'"id": ?"(\w+)') or shown)
+        return re.sub("cm1-…", lambda _: self._printed("token join", r"(cm1-\S+)"), line)
+
+    def _printed(self, line: str, pattern: str) -> str:
+        self.terminal.collect(line)
+        return found[1] if (found := re.search(pattern, self.terminal.output)) else ""
+
+
+@contextmanager
+def _on(node: RunningNode, server: AbstractAsyncContextManager[T]) -> Iterator[T]:
+    """Run a server on the loop of a node."""
+    entered = node.run(server.__aenter__())
+    try:
+        yield entered
+    finally:
+        node.run(server.__aexit__(None, None, None))
 
 
 @pytest.fixture
-def terminal(
-    page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> Iterator[Terminal]:
-    """In the folder of the mesh `lab`. The reader answers each question with yes."""
+def _host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reader answers each question with yes."""
+    for name in ("curl", "openssl"):
+        program(name)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    for name in ("XDG_CONFIG_HOME", "XDG_DATA_HOME"):
+        monkeypatch.delenv(name, raising=False)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
     for question in ("builtins.input", "getpass.getpass"):
@@ -139,34 +175,94 @@ def terminal(
     for name, text in FILES.items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(text)
-    terminal = Terminal(capsys)
-    terminal.collect("backup key backup.key")
-    Path("backup").mkdir()
-    recipient = re.findall(r"age1\w+", terminal.output)[0]
-    meshes = {"lab": {"backup.url": str(tmp_path / "backup"), "backup.recipients": recipient}}
-    if "production" in "".join(commands(page)):
-        meshes["production"] = {}
-    contexts = Path("home/.config/collect/contexts.toml")
-    contexts.parent.mkdir(parents=True)
-    with contextlib.ExitStack() as stack:
-        nodes = {
-            name: stack.enter_context(contextlib.closing(RunningNode(tmp_path, name, settings=settings)))
-            for name, settings in meshes.items()
+
+
+@pytest.fixture
+def _packages(_host: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """pip finds only an empty package. A new environment borrows our pip."""
+    Path("python").chmod(0o700)
+    (folder := tmp_path / "packages").mkdir()
+    (folder / "pip").symlink_to(Path(sysconfig.get_path("purelib"), "pip"))
+    for name, value in {"PYTHONPATH": folder, "PIP_FIND_LINKS": folder, "PIP_NO_INDEX": 1}.items():
+        monkeypatch.setenv(name, str(value))
+    info = "target_jsonl-1.dist-info"
+    with zipfile.ZipFile(folder / "target_jsonl-1-py3-none-any.whl", "w") as wheel:
+        wheel.writestr(f"{info}/METADATA", "Metadata-Version: 2.1\nName: target-jsonl\nVersion: 1")
+        wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0")
+        wheel.writestr(f"{info}/RECORD", "")
+
+
+@pytest.fixture
+def _browser(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """It must have loaded a page by the end of the test."""
+    loaded = []
+
+    def load(url: str) -> None:
+        with urlopen(url, timeout=PATIENCE) as page:
+            forward = re.search('content="0;url=(.*)"', page.read().decode())
+        if forward:
+            load(unescape(forward[1]))
+        else:
+            loaded.append(url)
+
+    with ThreadPoolExecutor() as browser:
+        monkeypatch.setenv("DISPLAY", ":0")
+        monkeypatch.setattr("webbrowser.open", lambda url: browser.submit(load, url))
+        yield
+    assert loaded
+
+
+def _write_contexts(page: Path, nodes: list[RunningNode]) -> None:
+    """The file of the page, with our addresses. A mesh that it lacks is added."""
+    (text,) = blocks(page, "toml")
+    (folder := Path("home/.config/collect")).mkdir(parents=True)
+    for node in nodes:
+        (folder / f"{node.name}.token").symlink_to(node.app.api_token.path)
+        context = f'[contexts.{node.name}]\nurls = ["{node.url}"]'
+        text, found = re.subn(rf"\[contexts.{node.name}]\nurls = .*", context, text)
+        text += "" if found else context
+    (folder / "contexts.toml").write_text(text)
+
+
+@pytest.fixture
+def reader(
+    _host: None,
+    pages: list[Path],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> Iterator[Reader]:
+    with ExitStack() as stack:
+        terminal = stack.enter_context(closing(Terminal(capsys)))
+        terminal.collect("backup key backup.key")
+        Path("vault").mkdir()
+        backup = {
+            "backup.url": str(tmp_path / "vault"),
+            "backup.recipients": re.findall(r"age1\w+", terminal.output)[0],
         }
-        contexts.write_text("".join(f'contexts.{name}.urls = ["{nodes[name].url}"]\n' for name in nodes))
-        monkeypatch.setenv("COLLECT_URL", nodes["lab"].url)
-        for node in nodes.values():
+        lab = stack.enter_context(closing(RunningNode(tmp_path, "lab", settings=backup)))
+        production = stack.enter_context(closing(RunningNode(tmp_path, "production")))
+        (page,) = (page for page in pages if "[contexts." in page.read_text())
+        _write_contexts(page, [lab, production])
+        monkeypatch.setenv("COLLECT_URL", lab.url)
+        for node in (lab, production):
             node.run(ready(node.app))
-        terminal.collect("token api > api.token")
-        terminal.collect("submit weather.toml orders.toml sales.toml --wait")
-        yield terminal
+        site = stack.enter_context(_on(lab, serving()))
+        site.handler = shop.site
+        yield Reader(terminal, lab, site.url(""))
 
 
-@pytest.mark.parametrize("page", [page for page in GUIDES if commands(page)], ids=lambda page: page.stem)
-def test_the_commands_of_a_page_work(page: Path, terminal: Terminal) -> None:
-    """A reader pauses between commands: meanwhile a run ends, or the backup catches up. So the test tries again."""
-    for line in commands(page):
-        end = time.monotonic() + 60
-        while code := terminal.example(line):
-            assert time.monotonic() < end, f"{line}: exit code {code}\n{terminal.output}{terminal.errors}"
-            time.sleep(0.5)
+@pytest.mark.processes
+@pytest.mark.usefixtures("_packages", "_browser")
+@pytest.mark.parametrize("pages", [[REFERENCE], PAGES], ids=["reference", "guides"])
+def test_the_commands_work(pages: list[Path], reader: Reader) -> None:
+    reader.follow("collect token api > api.token")
+    reader.follow("collect submit weather.toml orders.toml sales.toml --wait")
+    for page in pages:
+        for line in commands(page):
+            if not re.match("|".join([*LAST, CONNECTORS]), line):
+                reader.follow(line)
+        reader.follow("collect config rollback 0")
+    for pattern in LAST:
+        for line in (line for page in pages for line in commands(page) if re.match(pattern, line)):
+            reader.follow(line)

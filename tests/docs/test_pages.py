@@ -7,31 +7,41 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
 
 from node.cli.contexts import Contexts
 from node.config.config import load
+from node.schema import TaskFile
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from tests.docs.blocks import BLOCK, PLUGIN, TEXTS, TUTORIALS
+from plugins.options import OptionErrors, OptionProblem, decode, schema
+from plugins.reference import tables
+from plugins.registry import PluginInfo
+from tests.docs.blocks import DOCS, PLUGIN, TEXTS, TUTORIALS, blocks, examples
 from tests.ports import free_ports
 from tests.reference import PAGES, ROOT, generated, plugins_of
+from tests.servers import program
 
 TOML = {
     f"{page.relative_to(ROOT)} {number}": text
     for page in TEXTS
-    for number, (kind, text) in enumerate(BLOCK.findall(page.read_text()), 1)
+    for number, (kind, text) in enumerate(examples(page), 1)
     if kind == "toml"
 }
 FILES = {path.name: path.read_text() for path in (ROOT / "examples").glob("*.toml")}
+MODES = {"incremental": {"field": "at"}, "range": {"field": "at", "from": "2013-01-01", "to": "2014-01-01"}}
+FIELDS = {"types": {"price": "number", "sold": "date"}, "mask": {"email": "hash"}}
+"""Some examples of single keys need these beside them."""
 
 ELSEWHERE = ("python3 -m venv",)
-"""Beginnings of lines that are not run here: `make check` installs the package (tests/wheel.py)."""
+"""Beginnings of lines that are not run here: `make install-test` runs them."""
 FASTER = {"every 1m": "every 1s"}
 """What is changed so that the test need not wait."""
 END = "--- end of a block ---"
@@ -48,9 +58,19 @@ def test_new_mail(tmp_path: Path) -> None:
     )
     assert [record["subject"] for record in found] == ["15", "16", "17", "18", "19"]
 '''
-READY = "python3 -c 'import sys, urllib.request as r; r.urlopen(sys.argv[1])' $COLLECT_URL/readyz 2>/dev/null"
-SLEEP = f"sleep() {{ command sleep 2; until {READY}; do command sleep 0.3; done; }}"
-"""Waits until the node is ready, however busy this host is."""
+PRELUDE = """
+trap 'echo "exit code $?"' ERR
+ask() { curl -sf -H "Authorization: Bearer $(cat ~/.local/share/collect-node/api.token)" $COLLECT_URL$1; }
+runs() { ask /v1/tasks/orders/runs | grep -o '"state":"succeeded"' | wc -l; }
+sleep() {
+    until command sleep 0.5; ask /readyz; do :; done > /dev/null 2>&1
+    if [ $1 = 60 ]; then
+        local enough=$(($(runs) + 2))
+        until [ $(runs) -ge $enough ]; do command sleep 0.3; done
+    fi
+}
+"""
+"""However busy this host is, `sleep` waits until the node is ready, and `sleep 60` until a whole run has passed."""
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -85,6 +105,7 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
         ),
         nodes=frozenset({"berlin"}),
         replicas=3,
+        voters=3,
         programs=frozenset({"airbyte-cdk", "orders", "tap-mysql", "target-csv"}),
     )
     try:
@@ -95,8 +116,7 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
 
 def test_the_plugins_of_the_guide_keep_the_contract(tmp_path: Path) -> None:
     """Its Python blocks are one module, with tests of its own."""
-    blocks = BLOCK.findall((ROOT / "docs" / "writing-plugins.md").read_text())
-    code = "\n\n".join(text for kind, text in blocks if kind == "python")
+    code = "\n\n".join(blocks(DOCS / "writing-plugins.md", "python"))
     (tmp_path / "test_guide.py").write_text(code + NEW_MAIL)
     command = [
         sys.executable,
@@ -133,6 +153,60 @@ def test_each_row_of_a_table_is_one_line(page: Path) -> None:
     assert not re.findall(r"^\| .*[^|\n]$", page.read_text(), re.MULTILINE)
 
 
+def test_the_commands_that_sentences_name_exist() -> None:
+    text = " ".join("".join(page.read_text() for page in TEXTS).split())
+    parts = (DOCS / "commands.md").read_text().split("## ")[1:]
+    helps = {part.partition("\n")[0]: part for part in parts}
+    for line in re.findall(r"`(collect(?:-node)? [^`]+)`", text):
+        names = [name for name in helps if f"{line} ".startswith(f"{name} ")]
+        assert names, line
+        for flag in re.findall(r"--[\w-]+", line):
+            assert re.search(rf"{flag}\b", helps[max(names, key=len)] + helps["Which node"]), line
+    targets = " ".join(re.findall(r"^\.PHONY: (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)).split()
+    assert set(" ".join(re.findall(r"`make ([a-z -]+)", text)).split()) <= set(targets)
+
+
+@pytest.mark.parametrize("info", plugins_of(ROOT).describe(), ids=lambda info: f"{info.kind} {info.name}")
+def test_a_plugin_accepts_the_examples_of_its_options(info: PluginInfo) -> None:
+    plugin: Any = plugins_of(ROOT).find(info.kind, info.name)
+    for pointer, table in _single_options(info.options):
+        problems: Sequence[OptionProblem] = ()
+        try:
+            decode(plugin.Options, FIELDS | table if info.name == "fields" else table)
+        except OptionErrors as refused:
+            problems = refused.problems
+        assert not [each for each in problems if f"{each.pointer}/".startswith(f"{pointer}/")]
+
+
+def test_a_task_accepts_the_examples_of_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(PLUGIN)
+    for _, table in _single_options(schema(TaskFile)):
+        ((key, value),) = table.items()
+        task: dict[str, Any] = {
+            "source": {"plugin": "csv", "path": "in.csv"},
+            "name": "task",
+            "schedule": "0 6 * * *",
+        }
+        if key != "sinks":
+            task["sink"] = {"plugin": "discard", "key": ["id"]}
+        if (mode := value if key == "mode" else key) in MODES:
+            task |= {"mode": mode, mode: MODES[mode]}
+            del task["schedule"]
+        check_task(task | {key: MODES[key] | value if key in MODES else value}, {})
+
+
+def _single_options(shape: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """The JSON pointer of each option, and a table with only its example."""
+    for path, _, options in tables(shape, ""):
+        head = f"[[{path}]]" if path.endswith("answers") else f"[{path}]" if path else ""
+        for option in options:
+            if option.example:
+                pointer = "/".join(
+                    filter(None, [*path.replace("answers", "answers.0").split("."), option.key])
+                )
+                yield f"/{pointer}", tomllib.loads(f"{head}\n{option.example.strip('`')}")
+
+
 def test_the_readme_is_short() -> None:
     assert len((ROOT / "README.md").read_text().splitlines()) <= 120
 
@@ -146,7 +220,7 @@ def _anchors(page: Path) -> set[str]:
 def test_the_messages_that_are_explained_exist() -> None:
     """Each message of docs/troubleshooting.md is a part of a text in the code; … stands for what varies."""
     modules = [path for package in ("node", "plugins") for path in (ROOT / package).rglob("*.py")]
-    nodes = [node for path in modules for node in ast.walk(ast.parse(path.read_text()))]
+    nodes = (node for path in modules for node in ast.walk(ast.parse(path.read_text())))
     texts = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant))
     page = (ROOT / "docs" / "troubleshooting.md").read_text()
     explained = re.findall(r"^\| `([^`]*)` \|", page, re.MULTILINE)
@@ -158,14 +232,15 @@ def test_the_messages_that_are_explained_exist() -> None:
 @pytest.mark.parametrize("pages", TUTORIALS, ids=" ".join)
 def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
     """In one terminal, in a folder that has the examples."""
+    program("curl")
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
-    blocks = [block for page in pages for block in BLOCK.findall((ROOT / page).read_text())]
+    steps = [step for page in pages for step in examples(ROOT / page)]
     port = free_ports(5)
     for name, text in FILES.items():
         (tmp_path / "examples" / name).write_text(text.replace("8705", str(port + 4)))
-    script = "\n".join([SLEEP, *(_script(*block) for block in blocks), "wait"]).replace("8705", str(port + 4))
+    script = "\n".join([PRELUDE, *(_script(*step) for step in steps), "wait"]).replace("8705", str(port + 4))
     done = subprocess.run(
-        ["timeout", "300", "bash", "-c", script],
+        ["timeout", "600", "bash", "-c", script],
         cwd=tmp_path,
         env=_environment(tmp_path, port),
         capture_output=True,
@@ -173,11 +248,13 @@ def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
         check=False,
     )
     outputs = iter(done.stdout.split(END))
-    for (kind, _), (following, text) in pairwise([*blocks, ("", "")]):
+    for (kind, _), (following, text) in pairwise([*steps, ("", "")]):
         if kind == "sh":
             output = next(outputs)
-            expected = _lines(text) if following == "text" else {"exit code 0"}
+            expected = _lines(text) if following == "text" else set()
             assert expected <= _lines(output), f"{output}\n{done.stderr}"
+            codes = set(re.findall(r"exit code (\d+)", output))
+            assert codes == {"3" if "partial" in "".join(expected) else "0"}, f"{output}\n{done.stderr}"
 
 
 def _script(kind: str, text: str) -> str:
@@ -186,7 +263,7 @@ def _script(kind: str, text: str) -> str:
         text = text.replace(slow, fast)
     if kind == "sh":
         lines = [line for line in text.splitlines() if not line.startswith(ELSEWHERE)]
-        return "\n".join([*lines, "echo exit code $?", f"echo '{END}'"])
+        return "\n".join([*lines, 'echo "exit code $?"', f"echo '{END}'"])
     if kind == "toml" and text.startswith("# "):
         return f"cat > {text.split()[1]} <<'END'\n{text}END"
     return ""
@@ -199,13 +276,14 @@ def _lines(text: str) -> set[str]:
 
 def _environment(folder: Path, port: int) -> dict[str, str]:
     """So that `collect-node` without flags starts a node of this test."""
-    plain = {name: value for name, value in os.environ.items() if not name.startswith("COLLECT_")}
+    plain = {name: value for name, value in os.environ.items() if not name.startswith(("COLLECT_", "XDG_"))}
     return plain | {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "HOME": str(folder / "home"),  # tasks may use no files of a home folder
         "COLLECT_URL": f"http://127.0.0.1:{port}",
         "COLLECT_HTTP__BIND": f"127.0.0.1:{port}",
         "COLLECT_MESH__BIND": f"127.0.0.1:{port + 1}",
+        "COLLECT_RESOURCES__WORKERS": "1",
         "COLLECT_MESH__MDNS": "false",
         "COLLECT_GOSSIP__PROFILE": "local",
     }

@@ -1,15 +1,19 @@
-"""The Python examples of docs/developing.md work in a node."""
+"""The Python examples of the guides work in a node."""
 
+import textwrap
+import time
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from urllib.request import Request, urlopen
 
 import pytest
 
 from node import service
-from node.client.client import Client, ProblemError
+from node.client.client import Client, ProblemError, encode
+from node.execution.shared_rate import TenantResources
 from node.problems import refuse
 from node.services import SERVICES
 from tests.docs.blocks import blocks
@@ -17,7 +21,7 @@ from tests.node.running import RunningNode, ready
 from tests.reference import ROOT
 
 
-async def test_the_metric_and_the_check(tmp_path: Path) -> None:
+async def test_the_metric_the_check_and_the_permit(tmp_path: Path) -> None:
     metric, check = blocks(ROOT / "docs" / "developing.md", "python")
     names: dict[str, Any] = {**vars(service), "Sequence": Sequence, "refuse": refuse, "count": 7}
     exec(f"def found():\n    {metric}\n{check}\n    async def metrics(self):\n        return found()", names)
@@ -27,7 +31,27 @@ async def test_the_metric_and_the_check(tmp_path: Path) -> None:
             source = {"plugin": "http", "url": "https://example.org/" + "long" * 250}
             with pytest.raises(ProblemError, match="may have 1000 bytes"):
                 await client.submit({"source": source, "sink": {"plugin": "discard"}})
+            await client.request(
+                "PUT", "/v1/config/concurrency.geocoder", dict, body=encode({"value": {"max": 1}})
+            )
         assert "collect_open_files 7" in _metrics(node)
+        assert node.run(_permits_in_use(node)) == [1]
+
+
+async def _permits_in_use(node: RunningNode) -> list[int]:
+    """While the example of docs/resources.md asks its target."""
+    resources = TenantResources(node.app.driver.rpc.call_here, "default")
+    used: list[int] = []
+
+    async def look_up(_: str) -> SimpleNamespace:
+        used.extend(use["used"] for use in await resources.status() if use["name"] == "geocoder")
+        return SimpleNamespace(status=200)
+
+    (code,) = blocks(ROOT / "docs" / "resources.md", "python")
+    names: dict[str, Any] = {"look_up": look_up, "address": "Rome"}
+    exec(f"async def plugin(context):\n{textwrap.indent(code, '    ')}", names)
+    await names["plugin"](SimpleNamespace(resources=resources, clock=time.time))
+    return used
 
 
 def _metrics(node: RunningNode) -> str:

@@ -1,21 +1,61 @@
-"""Each task of the guides collects records."""
+"""Each task of the guides collects records, and a node starts with each part of a node.toml."""
 
+import asyncio
+import re
+import secrets
+import subprocess
 import zipfile
 from pathlib import Path
 
 import pytest
 
+from node.app import App
+from node.config.config import load
 from tests.docs import shop
-from tests.docs.blocks import PLUGIN
+from tests.docs.blocks import DOCS, GUIDES, PLUGIN, blocks, configurations
 from tests.docs.tasks import TASKS, WITH_CONNECTORS, WITH_SERVERS, run_tasks
 from tests.plugins.buckets import Files, bucket
 from tests.plugins.databases import Base, mysql, postgres
+from tests.plugins.queues import Queue
 from tests.plugins.test_example_package import wheel_of
 from tests.scenarios.mesh import Mesh
+from tests.servers import program
 
 __all__ = ["bucket", "mysql", "postgres"]
 
 pytestmark = pytest.mark.processes
+
+SERVED = [page for page in GUIDES if "://" in "".join(configurations(page))]
+"""Their parts of node.toml name servers."""
+CERTIFICATE = "req -x509 -newkey ed25519 -nodes -subj /CN=node -keyout node.key -out node.crt"
+
+
+@pytest.mark.parametrize(
+    "page",
+    [page for page in GUIDES if configurations(page) and page not in SERVED],
+    ids=lambda page: page.stem,
+)
+def test_a_node_starts_with_each_configuration(page: Path, tmp_path: Path) -> None:
+    """One after the other, with the same data directory."""
+    subprocess.run([program("openssl"), *CERTIFICATE.split()], cwd=tmp_path, check=True)
+    for name in ("data.key", "new.key"):
+        (tmp_path / name).touch(mode=0o600)
+        (tmp_path / name).write_text(secrets.token_hex(32))
+    flags = {
+        "node.data_dir": str(tmp_path / "data"),
+        "http.bind": "127.0.0.1:0",
+        "mesh.bind": "127.0.0.1:0",
+        "mesh.mdns": False,
+    }
+
+    async def start() -> None:
+        app = App(load(tmp_path / "node.toml", {}, flags, cwd=tmp_path))
+        await app.start()
+        await app.stop()
+
+    for text in configurations(page):
+        (tmp_path / "node.toml").write_text(re.sub("/srv/collect|/media/keys", str(tmp_path), text))
+        asyncio.run(start())
 
 
 async def test_tasks_with_files_and_the_web(tmp_path: Path) -> None:
@@ -29,7 +69,15 @@ async def test_tasks_with_files_and_the_web(tmp_path: Path) -> None:
 
 
 async def test_tasks_with_servers(
-    tmp_path: Path, *, mysql: Base, postgres: Base, mongodb: str, redis: str, rabbitmq: str, bucket: Files
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    mysql: Base,
+    postgres: Base,
+    mongodb: str,
+    redis: str,
+    rabbitmq: str,
+    bucket: Files,
 ) -> None:
     shop.fill_mysql(mysql)
     shop.fill_mongodb(mongodb)
@@ -48,4 +96,28 @@ async def test_tasks_with_servers(
         "s3://": "s3://files/",
         "s3 = {": f's3 = {{ endpoint = "{bucket.url}",',
     }
-    await run_tasks(Mesh(tmp_path, "a"), WITH_SERVERS, addresses)
+    mesh, reports = Mesh(tmp_path, "a"), Base(mysql.server)
+    stores = {
+        "mysql": reports.url,
+        "mongodb": f"{mongodb}/docs-reports",
+        "amqps": rabbitmq,
+        "redis": f"{redis}/9",
+        "s3": "s3://files/vault",
+    }
+    parts = "".join(text for page in SERVED for text in configurations(page))
+    mesh.config.write_text(
+        mesh.config.read_text() + re.sub(r'(\w+)://[^"]+', lambda url: stores[url[1]], parts)
+    )
+    for name, value in {
+        "ENDPOINT_URL": bucket.url,
+        "ACCESS_KEY_ID": "me",
+        "SECRET_ACCESS_KEY": "secret",
+    }.items():
+        monkeypatch.setenv(f"AWS_{name}", value)
+    try:
+        await run_tasks(mesh, WITH_SERVERS, addresses, then=["verify", "backup drill"])
+    finally:
+        async with Queue(rabbitmq).channel() as channel:
+            await channel.queue_delete("collect.tasks")  # another test declares it with other arguments
+    (query,) = blocks(DOCS / "stores.md", "sql")
+    assert {"name": "sql-1", "runs": 1, "records": 1} in reports.rows(query)

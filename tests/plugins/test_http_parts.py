@@ -2,9 +2,6 @@
 
 import gzip
 import json
-import re
-import tomllib
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,11 +11,8 @@ from yarl import URL
 from plugins.api import Permanent
 from plugins.http.body import Unreadable, detect, read, unpack
 from plugins.http.fetch import Answer, Request
-from plugins.http.options import HttpOptions
 from plugins.http.selector import Selector, is_true
-from plugins.http.sink import WebhookOptions
 from plugins.http.template import misspelt, place, place_in_url
-from plugins.options import decode
 
 DAY = "2024-01-05T10:00:00Z"
 
@@ -59,16 +53,6 @@ def test_values_in_a_url_are_escaped_but_a_url_stays_one() -> None:
 def test_a_format_needs_a_time() -> None:
     with pytest.raises(Permanent, match=r"'soon' is not a time"):
         place("{since:epoch}", {"since": "soon"})
-
-
-def test_the_parts_of_tasks_in_the_documentation_are_options() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "plugins" / "http.md").read_text()
-    parts = re.findall(r"^```toml part\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
-    assert len(parts) == 6
-    for text in parts:
-        table = tomllib.loads(text)
-        kind = WebhookOptions if "batch" in table else HttpOptions
-        decode(kind, {"url": "http://x/", **table.get("source", table)})
 
 
 def test_a_misspelt_placeholder_is_noticed() -> None:

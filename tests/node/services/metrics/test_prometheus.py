@@ -13,7 +13,9 @@ from typing import Any
 import yaml
 
 from node.client.client import Client
+from node.execution.cache import TenantCache
 from node.services.metrics.exposition import MOST
+from tests.docs.blocks import DOCS, blocks
 from tests.node.running import RunningNode, over, ready
 from tests.node.services.tenants.conftest import SMALL, YEARLY, create
 from tests.ports import free_ports
@@ -67,6 +69,9 @@ def test_each_rule_fires_for_its_fault_alone(tmp_path: Path) -> None:
 async def fill(node: RunningNode) -> str:
     """More tenants than have series, one of them at its quota. Returns a token for Prometheus."""
     await ready(node.app)
+    cache = TenantCache(node.app.driver.rpc.call_here, "full")
+    await cache.put("page", {"home": b"Tea"}, ttl=600)
+    await cache.get("page", ["home"])
     async with Client([node.url]) as client:
         await create(client, "full", tasks=1)
         await client.control((await client.submit({**YEARLY, "name": "yearly", "tenant": "full"})).id, "run")
@@ -90,6 +95,7 @@ def test_prometheus_has_data_for_every_rule_and_every_panel(tmp_path: Path) -> N
         '0 < scrape_samples_scraped{job="collect"} < 500',
         *re.findall(r"collect_\w+(?:{.*?})?", " ".join(RULES.values())),
         *PANELS,
+        *blocks(DOCS / "cache.md", "promql"),
     ]
 
     def all_have_data() -> None:

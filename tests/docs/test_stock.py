@@ -1,0 +1,55 @@
+"""Every example has a test that runs it.
+
+New commands, tasks and parts of node.toml are run without further work. For any other new example, write a test and
+name it here.
+"""
+
+import re
+from collections import Counter
+
+from tests.docs.blocks import DEPLOYING, GUIDES, TEXTS, blocks, commands, examples
+from tests.reference import ROOT
+
+OUTPUT = {"text", "console", "json"}
+"""What a program prints."""
+BLOCKS = {
+    ("cache.md", "promql"): 1,  # tests/node/services/metrics/test_prometheus.py
+    ("developing.md", "python"): 2,  # test_service.py
+    ("http.md", "toml part"): 6,  # test_tasks.py
+    ("programs.md", "python"): 1,  # test_tasks.py
+    ("resources.md", "python"): 1,  # test_service.py
+    ("stores.md", "sql"): 1,  # test_tasks.py
+    ("writing-plugins.md", "python"): 5,  # test_pages.py
+}
+FILES = (
+    r"(__init__|demo|nodes|bars)\.py",  # make demo
+    r"data/.*|.*README\.md",
+    r"deploy/collect-node\.service",  # make install-test
+    r"deploy/(Containerfile|compose\.yaml|kubernetes/(kustomization|network|nodes)\.yaml)",  # make deploy-test
+    r"monitoring/(dashboard\.json|prometheus\.yml|rules\.yml)",  # test_prometheus.py
+    r"plugin/.*",  # tests/plugins/test_example_package.py
+    r".*(__pycache__/.*|cluster\.key)|deploy/work/.*",  # not in the repository
+)
+TYPED = "".join(text for page in TEXTS if page not in GUIDES for text in blocks(page, "sh"))
+
+
+def test_each_block_is_run() -> None:
+    kinds = [(page.name, kind) for page in TEXTS for kind, _ in examples(page)]
+    assert Counter(each for each in kinds if each[1] not in {"sh", "toml", *OUTPUT}) == BLOCKS
+
+
+def test_each_task_of_a_tutorial_is_submitted() -> None:
+    for text in (text for page in TEXTS if page not in GUIDES for text in blocks(page, "toml")):
+        assert f"collect submit {text.split()[1]}" in TYPED
+
+
+def test_each_way_to_deploy_is_tried() -> None:
+    """By `make install-test` and `make deploy-test`."""
+    tried = ("systemd", "Containers on one host", "Kubernetes")
+    assert commands(DEPLOYING) == [line for section in tried for line in commands(DEPLOYING, section)]
+
+
+def test_each_file_is_run() -> None:
+    folder = ROOT / "examples"
+    for name in (str(path.relative_to(folder)) for path in folder.rglob("[!.]*") if path.is_file()):
+        assert f"collect submit examples/{name}" in TYPED or re.fullmatch("|".join(FILES), name), name
