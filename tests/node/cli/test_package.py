@@ -41,6 +41,7 @@ def check(package: Path) -> None:
 
 
 async def test_a_new_source_and_a_new_sink_work_at_once(tmp_path: Path, site: Path) -> None:
+    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = --of-another-project")
     assert run(["plugins", "new", "my-zones"]) == 0
     assert run(["plugins", "new", "my-store", "--sink"]) == 0
     for package in (tmp_path / "collect-my-zones", tmp_path / "collect-my-store"):
