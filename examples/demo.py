@@ -104,7 +104,7 @@ class Demo:
             raise DemoError("both collections ended before a node was killed")
 
     async def kill(self, client: Client, tasks: dict[str, Task]) -> None:
-        """SIGKILL to a node that holds a running shard; then who has its shards."""
+        """Kill a node that runs a shard, then show which nodes continue its shards."""
         held = await running(client, tasks)
         victim = max(self.mesh.nodes, key=lambda node: sum(s.node in (node.id, node.name) for _, s in held))
         orphans = [(name, shard) for name, shard in held if shard.node in (victim.id, victim.name)]

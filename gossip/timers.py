@@ -1,4 +1,4 @@
-"""Keeps the timers and returns the next one that is due. Setting a timer again replaces it."""
+"""Keeps the timers and returns the next due timer. Setting a timer again replaces it."""
 
 import heapq
 from typing import NamedTuple

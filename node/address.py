@@ -1,6 +1,6 @@
 """Parses `host:port` addresses and chooses the address that other nodes dial.
 
-IPv6 hosts stand in brackets: `[::1]:8701`.
+IPv6 hosts are written in brackets: `[::1]:8701`.
 """
 
 import contextlib

@@ -217,9 +217,9 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     name: Annotated[
         TaskName | None, about("Your name for the task: lower-case letters, digits, hyphens.", "weather")
     ] = None
-    tenant: Annotated[Name, about("Who the task belongs to. Each tenant has names of its own.", "sales")] = (
-        "default"
-    )
+    tenant: Annotated[
+        Name, about("The tenant that owns the task. Each tenant has names of its own.", "sales")
+    ] = "default"
     isolated: Annotated[
         bool,
         about(

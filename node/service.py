@@ -53,7 +53,7 @@ SubmitCheck = Callable[[str, Sequence[bytes]], Awaitable[None]]
 class Metric(NamedTuple):
     """One number for Prometheus. `kind`: gauge, or counter for a number that only grows. `about`: one sentence.
 
-    The name begins with `collect_` and ends with the unit, seconds or bytes. That of a counter then ends with `_total`.
+    The name begins with `collect_` and ends with the unit, seconds or bytes. A counter's name then ends with `_total`.
     A label must have few values: a tenant or a state, never a task.
     """
 

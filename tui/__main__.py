@@ -1,4 +1,4 @@
-"""The process of `collect top`. What to watch is in COLLECT_MESHES, since tokens are: others see arguments."""
+"""The process of `collect top`. It gets URLs and tokens in COLLECT_MESHES, because other users see arguments."""
 
 import argparse
 import asyncio

@@ -24,7 +24,7 @@ GLANCE = 2.0
 
 
 async def once(meshes: Sequence[Mesh], console: Console) -> int:
-    """Print one frame of each; 4 when no node of one answers."""
+    """Print one frame of each mesh. Returns 4 if a mesh does not answer."""
     async with watchers(meshes) as found:
         looking = Looking(meshes=len(found))
         for watcher in found:
@@ -39,7 +39,7 @@ async def once(meshes: Sequence[Mesh], console: Console) -> int:
 
 
 async def live(meshes: Sequence[Mesh], console: Console, *, readonly: bool) -> int:
-    """Until q is pressed; 4 when no node of any answers at the begin."""
+    """Run until q is pressed. Returns 4 if no mesh answers at the start."""
     async with watchers(meshes) as found:
         await asyncio.gather(*[watcher.glance() for watcher in found])
         if all(watcher.snapshot.fetched is None for watcher in found):
@@ -78,7 +78,7 @@ class App:
 
     @property
     def watcher(self) -> Watcher:
-        """Of the mesh that is looked at."""
+        """The watcher of the mesh on the screen."""
         return self.watchers[self.looking.mesh]
 
     async def run(self, read: Callable[[], list[str] | None]) -> None:
@@ -98,7 +98,7 @@ class App:
             await asyncio.gather(*beside, stop, *self.controls, return_exceptions=True)
 
     async def fetch(self) -> None:
-        """For ever, but at most a quarter of the time: many tasks are much work for the nodes."""
+        """Fetch again and again, for at most a quarter of the time: many tasks are much work for the nodes."""
         while True:
             began = monotonic()
             self.wake.clear()
@@ -107,7 +107,7 @@ class App:
                 await asyncio.wait_for(self.wake.wait(), max(INTERVAL, 3 * (monotonic() - began)))
 
     async def glance(self) -> None:
-        """At the meshes that are not looked at."""
+        """Fetch the summaries of the meshes that are not on the screen."""
         while True:
             here = self.watcher
             await asyncio.gather(*[one.glance() for one in self.watchers if one is not here])

@@ -1,4 +1,4 @@
-"""What a snapshot of the mesh means for the eye: rows, sorted and filtered. Pure: no clock, no I/O."""
+"""Turns a snapshot of the mesh into sorted and filtered rows. Pure: no clock, no I/O."""
 
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
@@ -240,7 +240,7 @@ def tasks(snapshot: Snapshot, looking: Looking) -> list[TaskRow]:
 
 
 def title(snapshot: Snapshot, shown: int) -> str:
-    """Of the list of tasks: how many it has, and how many the mesh has."""
+    """How many tasks the list has, and how many the mesh has."""
     total = sum(snapshot.cluster.tasks.values()) if snapshot.cluster else 0
     partly = "  too many to sort them all: add a filter" if snapshot.unsorted else ""
     return f"tasks  {shown:,} of {max(shown, total):,}{partly}"

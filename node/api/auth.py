@@ -34,7 +34,7 @@ EVERY = 2.0
 TELL_EVERY = 10.0
 """Seconds between two log lines about wrong tokens."""
 OWNER = Caller(FILE, ROLES[-1])
-"""Who sends the token of the API."""
+"""The identity of a client that sends the API token."""
 _TOKEN = re.compile(r"[\x21-\x7e]{16,}")
 
 log = logging.getLogger(__name__)

@@ -154,7 +154,7 @@ def tenant_of(request: web.Request) -> str | None:
 
 
 class PatchBody(Section):
-    """What of a task can be changed while it runs; what is absent stays."""
+    """The keys that can change while a task runs. An absent key keeps its value."""
 
     priority: Annotated[int, Meta(ge=0, le=9)] | None = None
     limits: Limits | None = None

@@ -1,4 +1,4 @@
-"""The backup as it lies in its store, and how it is read. `node.services.backup` writes it.
+"""The format of the backup, and how it is read. `node.services.backup` writes it.
 
     stores   a folder or a bucket, in which each object is created once
     objects  the names and the content of the objects, and their encryption

@@ -64,7 +64,7 @@ def send(
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
 ) -> int:
-    """Raise an alert of your own. It is resolved when its time is over.
+    """Raise an alert of your own. It is resolved when it expires.
 
     For example:
 

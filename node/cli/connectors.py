@@ -27,7 +27,7 @@ Name = Annotated[str, Parameter(help="Its name in task files and in node.toml, s
 ConfigFile = Annotated[Path | None, Parameter(help="The node.toml of the node.")]
 DataDir = Annotated[Path | None, Parameter(help="The data directory of the node, if a flag sets it.")]
 MANIFESTS = "source-declarative-manifest"
-"""Of the commands of airbyte-cdk, this one runs manifests."""
+"""The command of airbyte-cdk that runs manifests."""
 
 
 def install(
@@ -104,7 +104,8 @@ def remove(name: Name, /, *, config: ConfigFile = None, data_dir: DataDir = None
     link = _link(_load(config, data_dir), name)
     if not link.is_symlink():
         raise Failure(
-            f"{name} is not installed in {link.parent}; `collect connectors list` shows what is", USAGE
+            f"{name} is not installed in {link.parent}; `collect connectors list` shows the installed programs",
+            USAGE,
         )
     try:
         link.unlink()
@@ -130,7 +131,8 @@ def _link(settings: "Config", name: str) -> Path:
 
     if not PROGRAM.fullmatch(name):
         raise Failure(
-            f"{name!r} is no name: use letters, digits, _ and -, and give a version with --package", USAGE
+            f"{name!r} is not a valid name: use letters, digits, _ and -, and give a version with --package",
+            USAGE,
         )
     return environments(settings) / name
 

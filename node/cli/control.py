@@ -232,7 +232,7 @@ def _each(ids: tuple[str, ...], request: Request) -> int:
 
 
 async def _apply(client: "Client", ref: str, request: Request) -> list[Task]:
-    """Of a task with `sinks`, those in another state stay as they are: a retry is for those that have failed."""
+    """If a task has `sinks`, sinks in another state are left alone. So a retry affects only failed sinks."""
     from node.client.client import ProblemError
 
     done: dict[str, Task] = {}

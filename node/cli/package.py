@@ -51,7 +51,9 @@ def _check(name: str, kind: str) -> None:
     from plugins.registry import Registry
 
     if not NAME.fullmatch(name):
-        raise Failure(f"{name!r} is no name for a plugin; use a-z, 0-9 and -, such as weather-api", USAGE)
+        raise Failure(
+            f"{name!r} is not a valid name for a plugin; use a-z, 0-9 and -, such as weather-api", USAGE
+        )
     if name in Registry.installed().names(kind):
         raise Failure(f"there is a plugin {name!r} already; choose another name", USAGE)
 

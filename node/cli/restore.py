@@ -194,7 +194,7 @@ def _chosen(
             history = renamed(original, prefix + name) if prefix else original
         except ValueError:
             raise Failure(
-                f"--prefix {prefix}: {prefix}{name} is no name for a task; try old-", USAGE
+                f"--prefix {prefix}: {prefix}{name} is not a valid name for a task; try old-", USAGE
             ) from None
         if behind := overtaken(history, latest) if latest else {}:
             begin_anew(history, behind)

@@ -97,7 +97,7 @@ def show(
 ) -> int:
     """Show one task: its state, runs, shards, coverage or specification.
 
-    Of a task with `sinks`, it shows the state of each. For example:
+    If the task has `sinks`, it shows the state of each. For example:
 
         collect show weather
         collect show weather --coverage

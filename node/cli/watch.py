@@ -127,18 +127,22 @@ def label(task: Task) -> str:
     return clean(task.name or task.id)
 
 
+def _count(number: int, noun: str) -> str:
+    return f"1 {noun}" if number == 1 else f"{number:,} {noun}s"
+
+
 def line(task: Task) -> str:
     """A task in one line: state, progress, records, rate, ETA and what is wrong."""
     run = task.run
     parts = [f"{label(task)}  {task.state}"]
     if run is not None:
         parts.append("" if run.progress is None else f"{run.progress:.0%}")
-        parts.append(f"{run.records.written:,} records")
+        parts.append(_count(run.records.written, "record"))
         if run.rate is not None and task.state not in TERMINAL:
             parts.append(f"{run.rate:,.0f}/s")
         if run.eta_s is not None and task.state not in TERMINAL:
             parts.append(f"eta {timedelta(seconds=round(run.eta_s))}")
-        parts.append(f"{run.records.dead:,} dead letters" if run.records.dead else "")
+        parts.append(_count(run.records.dead, "dead letter") if run.records.dead else "")
     parts.append(clean(task.reason or (run.error if run and run.error else "") or ""))
     return "  ".join(filter(None, parts))
 

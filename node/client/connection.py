@@ -124,7 +124,7 @@ class Connection:
 
     @property
     def url(self) -> str:
-        """The node that is asked first: the one that answered last."""
+        """The node that answered last. It is asked first."""
         return self._urls[0]
 
     async def __aenter__(self) -> Self:

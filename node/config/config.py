@@ -89,7 +89,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 class HttpConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The HTTP API.
 
-    `token_file`: holds the bearer token, in place of the one that the node makes.
+    `token_file`: holds the bearer token, in place of the node's own.
     `insecure`: allow plain HTTP on an address other than loopback.
     """
 

@@ -176,7 +176,7 @@ class JobRun:
         return {"state": "planned", "plans": plan.shards, "since": plan.since, "notes": plan.notes}
 
     async def _agreed(self, plan: FixedPlan) -> FixedPlan:
-        """The plan that counts for this run: the first one that was stored in the sink.
+        """The plan of this run. The first plan that the sink has stored counts.
 
         On both sides of a network partition a steward may plan the same run. The source, or the number of nodes, may
         look different there, so the plans may differ. Each side would then publish its own shards, and rows twice. So

@@ -5,7 +5,7 @@ A spec contains only `{secret = "NAME"}`. The value comes from the environment v
 or from the file `secrets/NAME` in the data directory. Only the owner may be able to read that file. The node
 encrypts what it writes there.
 
-A secret may be bound to hosts. They stand in `COLLECT_SECRET_NAME__HOSTS`, or in the file `secrets/NAME.hosts`.
+A secret may be bound to hosts. They are listed in `COLLECT_SECRET_NAME__HOSTS`, or in the file `secrets/NAME.hosts`.
 """
 
 import base64

@@ -43,7 +43,7 @@ class SharedRate:
         self._round_trip = 0.0
         """The shortest so far. A distant node is always late by so much, which keeps the turns apart."""
         self.refusal: Refused | None = None
-        """Of the last question, if it was refused."""
+        """Why the last request for turns was refused."""
 
     async def take(self, amount: float = 1) -> None:
         await self._own.take(amount)

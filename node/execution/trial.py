@@ -124,7 +124,7 @@ async def _read(
 
 
 def _types(records: Sequence[dict[str, Any]], known: dict[str, str]) -> dict[str, str]:
-    """Field -> type. Of a text also the type that all its values fit."""
+    """Field -> type. A text field also names the type that all its values fit."""
     from plugins.files.casts import kind_of
 
     types = {}

@@ -1,4 +1,4 @@
-"""Keeps memory, log and archive within bounds: compacts ledgers, archives batches that are over, loads them again.
+"""Keeps memory, log and archive within bounds: compacts ledgers, archives ended batches, loads them again.
 
 Every second a few slots are compacted: quiet slots, the largest slots when all together have grown too much, and slots
 that keep the oldest file of a long log. Compacting a slot takes about a millisecond of the loop. The log's thread then
@@ -39,7 +39,7 @@ EXPIRE_EVERY = 600.0
 UNKNOWN_SECONDS = 600.0
 """How long facts of an unknown batch are kept. The part that names its tasks may still be on its way."""
 MAX_EARLY = 600.0
-"""Seconds until a batch is looked at again whose end lies in the future, by the clock of another node."""
+"""Seconds until a batch is checked again, if another node's clock has put its end in the future."""
 
 
 class Pace(NamedTuple):
@@ -159,7 +159,7 @@ class Compactor:
         return [] if not oldest else oldest[min(oldest)]
 
     def compact(self, slot: int) -> None:
-        """Compact the slot in memory, and stage what is over for the archive."""
+        """Compact the slot in memory, and stage its ended batches for the archive."""
         ledger = self.core.replicator.ledgers[slot]
         now_ms = self.core.table.wall_ms
         horizon = now_ms - int(self.pace.settled * 1000)
@@ -193,7 +193,7 @@ class Compactor:
         self._staged[slot] = dict(ledger.floors)
 
     def store(self) -> None:
-        """Make what is staged durable, then remove the log that it replaces."""
+        """Make the staged rows durable, then remove the log that they replace."""
         if not (self.batches.archive.staged or self._staged):
             return
         staged, self._staged = self._staged, {}

@@ -37,7 +37,7 @@ def encoded(row: Row) -> bytes:
 
 
 def decoded(data: bytes) -> Row:
-    """Raises ValueError for what is no sound row."""
+    """Raises ValueError for an invalid row."""
     try:
         row = _decoder.decode(data)
     except msgspec.DecodeError as error:

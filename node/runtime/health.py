@@ -118,9 +118,9 @@ DEAF_FOR = 5.0
 """Seconds in which the first messages of other members reach a new member."""
 BEHIND = 5000
 BEHIND_FOR = 3.0
-"""So many envelopes, several times what is under way at full load, are lacking for so many seconds."""
+"""A node is behind if it lacks so many envelopes for so many seconds. Full load causes far fewer."""
 REASON_BYTES = 100
-"""Of the 512 that gossip allows for all facts."""
+"""Gossip allows 512 bytes for all facts together."""
 
 
 READY_AFTER = 5.0
@@ -321,7 +321,7 @@ class NodeHealth:
         obstacle = self.obstacle()
         if obstacle is not None:
             name = self._config.node.name
-            remedy = "mend that (free some space), or ask another node"
+            remedy = "free some space, or ask another node"
             refused = refuse(507, "disk-full", f"node {name} takes nothing new: {obstacle}; {remedy}")
             refused.retry_after = 5.0
             raise refused

@@ -1,7 +1,7 @@
 """A node's durable state: its log, the place of every envelope in the log, and its archive.
 
 The log holds what was written since the last compaction of each slot. The archive holds the compacted slots and the
-batches that are over. One thread writes both, in order: nothing is removed from the log before the archive has it.
+ended batches. One thread writes both, in order: nothing is removed from the log before the archive has it.
 """
 
 import asyncio

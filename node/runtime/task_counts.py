@@ -12,7 +12,7 @@ from node.core.machine import Core
 COUNT_EVERY = 0.3
 """Seconds for which a count of all tasks is good; bulk tasks are counted by bitmap, special ones one by one."""
 COUNT_SHARE = 0.2
-"""Of the time, at most, counts take; where there are very many tasks, a count is good for longer."""
+"""Counting takes at most this share of the time. With very many tasks, a count is kept longer."""
 COUNT_WITHIN = 0.4
 """Seconds for which an answer waits for a new count; then it has the last one."""
 TURN = 100

@@ -119,7 +119,7 @@ class Commons(Generic[R]):
         return self._held.get(key)
 
     def all(self, now: float) -> list[R]:
-        """All records that are not forgotten. The first is the one that is forgotten first."""
+        """All records that are not forgotten. They are forgotten in this order."""
         found = [record for record in self._held.values() if now < record.kept_until]
         return sorted(found, key=lambda record: (record.kept_until, record.key))
 

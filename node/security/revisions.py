@@ -22,7 +22,7 @@ from node.security.roster import BadRoster
 
 HISTORY = 100
 MAX_BYTES = 40 * 1024
-"""Of a revision. It must fit into one message."""
+"""The largest size of a revision. It must fit into one message."""
 MAX_NUMBER = 1 << 47
 UNSET = b"null"
 

@@ -99,7 +99,7 @@ def start_delay(spec: TaskSpec, task: object, seconds: Band | None = None) -> in
 
 
 def first_start(spec: TaskSpec, now: datetime) -> datetime:
-    """Of a task that is submitted now."""
+    """When a task first runs if it is submitted now."""
     assert spec.schedule is not None
     delay = timedelta(seconds=start_delay(spec, None))
     return next_instant(spec.schedule, spec.timezone, now - delay) + delay

@@ -99,7 +99,7 @@ AMOUNTS = {
 def with_numbers(table: Any, problems: Problems, pointer: str = "") -> Any:
     """The table with a number in place of each amount, also in its sections. A wrong amount is reported and left out.
 
-    `table`: any decoded JSON value; what is no table stays as it is.
+    `table`: any decoded JSON value; only tables are changed.
     """
     if not isinstance(table, dict):
         return table

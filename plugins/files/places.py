@@ -333,7 +333,7 @@ def unit_of(place: Place, key: str, packing: Packing, mark: str) -> Unit | None:
 
 
 def unfinished(unit: Unit, end: int | None) -> bool:
-    """Whether all that a plain file has behind `end` is the begin of a line."""
+    """Whether all that a plain file has behind `end` is the start of a line."""
     if end is None or not 0 < unit.size - end < 1 << 16:
         return False
     with unit.open() as stream:

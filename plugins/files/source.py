@@ -184,7 +184,7 @@ class Reader:
 
     @property
     def _reports(self) -> bool:
-        """Whether to report what cannot be read. Of the shards that read the same records, one does."""
+        """Whether to report what cannot be read. If several shards read the same records, only one reports."""
         return self.selection is None or self.selection.reports
 
 
@@ -194,7 +194,7 @@ class FileCollector:
     modes = frozenset({"full", "incremental", "range"})
     Options: type[FileOptions] = FileOptions
     suffixes: tuple[str, ...] = ()
-    """Of the files that surely are in this format."""
+    """A file with such a suffix surely has this format."""
     most = BATCH
     """Records of a batch."""
     counted = False
@@ -483,7 +483,7 @@ class FileCollector:
         return segment
 
     def _check_unchanged(self, segment: Segment) -> None:
-        """Raises Permanent if a plain file is not the one that was planned. It may have grown."""
+        """Raises Permanent if a plain file was replaced after the plan. It may have grown."""
         if segment.content != content_of(segment.unit, segment.end):
             raise self._changed()
 

@@ -267,7 +267,7 @@ class NewLocalFile:
 def _plain(name: str) -> str:
     """Names may come from a manifest that somebody has changed."""
     if name in (".", "..") or "\0" in name:
-        raise PermissionError(errno.EACCES, "is no name of a file", name)
+        raise PermissionError(errno.EACCES, "is not a valid file name", name)
     return name
 
 

@@ -119,7 +119,7 @@ class RedisSink:
 
     async def erase(self, erasure: Erasure) -> int:
         if (template := self._options.hash) is None:
-            raise Permanent("it cannot delete from a list or a stream; ask those who read it", code="plugin")
+            raise Permanent("it cannot delete from a list or a stream; ask its consumers", code="plugin")
         found = set()
         with explained(self._options):
             redis: Any = await self._connection.redis()

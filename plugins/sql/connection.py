@@ -46,7 +46,7 @@ class SqlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         except OpenPassword:
             raise InvalidOption(
                 "password",
-                "stands in the URL",
+                "is part of the URL",
                 remedy='remove it there, and set password = { secret = "NAME" }',
             ) from None
         except ValueError as error:

@@ -184,7 +184,7 @@ def _count(values: Values) -> int:
 
 
 def _last_of_each(values: Values, key: Sequence[str]) -> dict[str, Sequence[Any]]:
-    """Of the records with equal keys the last one. They are sorted, so two shards lock rows in the same order."""
+    """The last record of each key. They are sorted, so two shards lock rows in the same order."""
     first = values[key[0]]
     with contextlib.suppress(TypeError):
         if all(map(operator.lt, first, first[1:])):  # as most sources give them

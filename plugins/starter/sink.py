@@ -21,7 +21,7 @@ CREATE VIEW IF NOT EXISTS records AS SELECT record FROM written WHERE published;
 
 
 class SinkOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """What stands in `[sink]` next to `plugin`."""
+    """The keys of `[sink]` next to `plugin`."""
 
     path: Annotated[
         str, about("The SQLite file, below a root. Its view `records` has the records.", "out/starter.db")

@@ -12,7 +12,7 @@ from plugins.options import about
 
 
 class SourceOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """What stands in `[source]` next to `plugin`."""
+    """The keys of `[source]` next to `plugin`."""
 
     area: Annotated[str, about("Only time zones that begin with this text.", "Europe/")] = ""
 

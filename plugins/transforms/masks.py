@@ -23,5 +23,5 @@ def mask(kind: Mask, key: str) -> Callable[[Any], Any]:
 
 
 def _last4(text: str) -> str:
-    """Of a short text the last four characters would say too much."""
+    """The last four characters of a short text would reveal too much."""
     return HIDDEN + text[-4:] if len(text) >= 8 else HIDDEN

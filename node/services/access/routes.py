@@ -47,7 +47,7 @@ async def create(request: web.Request) -> web.Response:
     body, _ = await read_table(request, AccessTokenBody)
     problems = Problems()
     if not NAME.fullmatch(body.name) or body.name == OWNER.name:
-        problems.add("/name", "is no name for a token", value=body.name[:64], allowed=_NAMES)
+        problems.add("/name", "is not a valid name for a token", value=body.name[:64], allowed=_NAMES)
     if body.expires is not None and not 1 <= body.expires <= LONGEST:
         problems.add("/expires", f"must be from 1s to {LONGEST // 86_400}d", value=body.expires)
     own = own_tenant(request)

@@ -96,7 +96,7 @@ async def silence(request: web.Request) -> web.Response:
     body, _ = await read_table(request, NewSilence)
     store, tenant = part(request, AlertStore), own_tenant(request) or body.tenant
     if sum(each.tenant == tenant for each in store.silences.all().values()) >= MOST:
-        raise refuse(409, "too-many", f"there are {MOST} silences; wait until the time of one is over")
+        raise refuse(409, "too-many", f"there are {MOST} silences; wait until one expires")
     if body.rule not in (None, *(rules := store.rules())):
         raise refuse(404, "not-found", f"there is no rule {body.rule!r}; there are: {', '.join(rules)}")
     made = Silence(

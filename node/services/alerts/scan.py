@@ -22,7 +22,7 @@ from sharding.ids import TaskId
 from state.ledger import Ledger
 
 SHARE = 0.02
-"""Of the time, at most, that scans take. With very many tasks, alerts come later."""
+"""Scans take at most this share of the time. With very many tasks, alerts come later."""
 TURN = 0.005
 """Seconds after which other work has a turn."""
 NEWS_FOR_MS = 86_400_000
@@ -101,7 +101,7 @@ class Scan:
         yield found
 
     def _readers(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[TaskReader | None]:
-        """Of the tasks that have ended lately and have a name or a failed run. None for any other task."""
+        """A reader for each task that has ended lately and has a name or a failed run. None for other tasks."""
         since = wall_ms() - NEWS_FOR_MS
         for batch, holder in self._batches(ledger, since):
             entry = holder.batches[batch]

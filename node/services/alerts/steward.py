@@ -83,7 +83,7 @@ class AlertSteward:
     # ---- alerts
 
     async def _gather(self) -> tuple[dict[str, AlertGroup], bool]:
-        """The groups of the mesh, and whether they cover all tasks. Of a silent node, its last answer counts."""
+        """The groups of the mesh, and whether they cover all tasks. If a node is silent, its last answer counts."""
         rpc = self._host.rpc
         told = await rpc.call_all(self._host.core.ownership.live(), "alert-findings", {})
         fresh = {

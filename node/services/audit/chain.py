@@ -51,7 +51,7 @@ class Chain:
     def __init__(self, folder: Path, keep: float) -> None:
         self._folder, self._keep = folder, keep
         self.number, self.hash = 0, ""
-        """Of the last entry."""
+        """The number and hash of the last entry."""
         if files := self._files():
             _cut_torn(files[-1])
             lines = _lines(files[-1])

@@ -60,7 +60,7 @@ class HealthReport:
         return [*self._members(answers), *self._mesh(answers)]
 
     def _warnings(self, answers: Mapping[NodeId, Any]) -> Iterator[Concern]:
-        """Of the services of all nodes. If several nodes give one warning, it is told once."""
+        """The warnings of the services of all nodes. Equal warnings are listed once."""
         own, members = self.own_warnings(), self._core.ownership.members
         yield from (Concern(id=warning, what=warning) for warning in own)
         told = set(map(common_part, own))

@@ -17,7 +17,7 @@ from node.services.cluster.overview import Overview
 
 STEP = 5.0
 STEPS = 120
-"""Of the history: ten minutes."""
+"""The length of the history: ten minutes."""
 SUMMARIES = {
     "good": "all nodes work",
     "impaired": "tasks run, but the mesh needs its admin",

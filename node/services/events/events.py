@@ -22,7 +22,7 @@ OF_EVERY_NODE = ("member", "settings", "settings-conflict", "reset")
 PATIENCE = 10.0
 """Seconds for which a node holds a question about events. The asking node waits twice as long."""
 PAUSE = 1.0
-"""Seconds between two checks of who lives, and after a question without an answer."""
+"""Seconds between two checks of the members, and after a question without an answer."""
 LINGER = 60.0
 """Seconds for which the mesh is followed after the last listener has gone."""
 MOST = 500
@@ -92,7 +92,7 @@ class MeshEvents:
     # ---- following the others
 
     async def _begin(self) -> None:
-        """Follow everybody who lives, if that is not done yet, and wait until they have said where they stand."""
+        """Follow all live nodes, and wait until each has sent its position."""
         if self._attending is None:
             self._attending = asyncio.get_running_loop().create_task(self._attend())
             await asyncio.sleep(0)

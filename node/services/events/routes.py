@@ -3,7 +3,7 @@
 An event id is "<epoch>.<number>"; the epoch names one start of one node, and one of its two streams: what it learns
 itself (`scope=node`), and what all nodes learn (`scope=cluster`). A client that comes back with an id of this epoch
 gets what it missed. With any other id it gets a `reset` event first: it must read again what it shows, for this node
-cannot know what it missed. A comment at the begin, and every 15 s, shows that the connection lives.
+cannot know what it missed. A comment at the start, and every 15 s, shows that the connection lives.
 """
 
 import asyncio

@@ -62,7 +62,7 @@ def _name(request: web.Request) -> str:
     name = request.match_info["name"]
     if not valid_name(name):
         allowed = "1 to 64 letters, digits, _ . -, not ending in .hosts or __HOSTS"
-        raise bad_parameter("name", "is no name for a secret", value=name[:64], allowed=allowed)
+        raise bad_parameter("name", "is not a valid name for a secret", value=name[:64], allowed=allowed)
     own = own_tenant(request)
     if own is not None and not owns_secret(own, name):
         raise refuse(403, "tenant", f"the secrets of your tenant begin with its name: write {own}.{name}")

@@ -30,7 +30,7 @@ from state.snapshot import batch_of
 PAUSE = 1.0
 """Seconds in which changes gather."""
 CHECK_EVERY = 5.0
-"""Seconds between two checks of who is the steward of each slot."""
+"""Seconds between two checks of the steward of each slot."""
 PORTION = 200
 """Rows that are made in one turn of the loop, and written together."""
 PATIENCE = 30.0

@@ -96,7 +96,7 @@ class Batch:
         )
 
     async def abandon(self) -> None:
-        """Let what is under way end; its tasks stay, and the same request again finds them."""
+        """Let the running submits end. Their tasks stay, and a repeated request finds them."""
         await asyncio.gather(*self._pending, return_exceptions=True)
 
     async def _settle(self, when: str) -> None:

@@ -113,7 +113,7 @@ class NearestRegions:
 
 
 AskSlot = Callable[[int, str, dict[str, Any]], Awaitable[Any]]
-"""(slot, operation, arguments): asks who keeps the slot."""
+"""(slot, operation, arguments): asks a replica of the slot."""
 
 
 class HomeRegions:

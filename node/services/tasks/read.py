@@ -51,7 +51,7 @@ class TaskReads:
         """As `reader`, but a deleted task is known as well."""
         task = parse(id_text)
         if task is None:
-            raise refuse(404, "not-found", f"{id_text!r} is no task id")
+            raise refuse(404, "not-found", f"{id_text!r} is not a task id")
         archived = self.compactor.read(task.slot, task.batch)
         try:
             return TaskReader(self.core, task, wall_ms(), archived)
@@ -201,8 +201,8 @@ class TaskReads:
             yield reader.task() if wanted else None
 
     def _candidates(self, slot: int, batch: str, entry: Batch, states: frozenset[str]) -> BitMap:
-        """The tasks that may be in one of the states. Of those about which nothing is known but their spec, and that
-        they are over, that is told without a look at each.
+        """The tasks that may be in one of the states. Tasks that have only a spec and an end are judged together,
+        without reading each.
         """
         if not states:
             return BitMap(entry.present)
@@ -280,7 +280,7 @@ def _about_state(task: dict[str, Any]) -> list[str]:
     if state == "paused":
         return [f"it is {reason or 'paused'}; `collect resume {task['id']}` goes on"]
     if state in ("succeeded", "partial", "failed", "cancelled"):
-        return [f"it is over: {state}" + (f" ({reason})" if reason else ""), *_remedy(task)]
+        return [f"it has ended: {state}" + (f" ({reason})" if reason else ""), *_remedy(task)]
     if task["steward"] is None:
         return [NO_STEWARD]
     return [reason] if reason else []

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 def portions(quota: int, running: Sequence[int], waits: Sequence[bool], *, turn: int) -> list[int]:
     """One for each node. Nodes without waiting work keep what they run. The others share the rest evenly.
 
-    If no work waits, all share the rest, so that new work starts at once. `turn` decides who gets the remainder.
+    If no work waits, all share the rest, so that new work starts at once. `turn` decides which node gets the remainder.
     """
     found = [0 if waiting else jobs for jobs, waiting in zip(running, waits, strict=True)]
     takers = [node for node, waiting in enumerate(waits) if waiting] or range(len(waits))

@@ -24,7 +24,7 @@ CALLS = 20
 """Nodes that this node asks in a second, at most."""
 DISK_EVERY = 5.0
 DISK_SHARE = 0.02
-"""Of the time, at most, the node measures folders."""
+"""Measuring folders takes at most this share of the time."""
 
 
 class TenantService(Service):

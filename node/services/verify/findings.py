@@ -1,4 +1,4 @@
-"""What people are told of what was found, and what to do about it. Pure.
+"""Describes each finding, and its remedy. Pure.
 
 Whether replicas agree. Pure.
 """
@@ -17,7 +17,9 @@ AGAIN = {
 }
 
 
-STAYS = "repair again, before this node is stopped: what lies in the file could not be folded yet; its memory is sound"
+STAYS = (
+    "repair again before you stop this node: its memory has the data, but the file could not be replaced yet"
+)
 
 
 def unchecked(node: str, error: Exception) -> Finding:
@@ -37,7 +39,7 @@ def of_log(
     damaged: Sequence[Sequence[Any]],
     mended: dict[str, Any] | None,
 ) -> list[Finding]:
-    """Of one log file: `wounds` are bytes that do not check, `damaged` envelopes that cannot be read."""
+    """The findings in one log file: `wounds` are bytes that do not check, `damaged` envelopes that cannot be read."""
     repaired = mended is not None and bool(mended["gone"])
     remedy = "" if repaired else "collect verify --repair" if mended is None else STAYS
     found = []
@@ -58,7 +60,7 @@ def of_log(
 def of_archive(
     node: str, file: str, slot: int, batch: str, why: str, mended: dict[str, Any] | None
 ) -> Finding:
-    """Of one row of the archive, of the base of a slot (no batch), or of the whole file (slot -1)."""
+    """Damage in a row of the archive, in the base of a slot (no batch), or in the whole file (slot -1)."""
     repaired = mended is not None and bool(mended["mended"])
     remedy = "" if repaired else "collect verify --repair" if mended is None and slot >= 0 else REMEDY
     if slot < 0:
@@ -83,7 +85,7 @@ def of_archive(
 
 
 def of_loss(node: str, slot: int, batch: str, other: str, mended: dict[str, Any] | None) -> Finding:
-    """Of an archived batch that is gone from a node, and that another one has."""
+    """A node has lost an archived batch, and another node has it."""
     repaired = mended is not None and bool(mended["mended"])
     where = shown(slot, LOCAL)
     return Finding(
@@ -104,7 +106,7 @@ def of_gap(node: str, behind: Sequence[Any]) -> Finding:
 
 
 def of_folder(task: dict[str, Any], node: str, answer: dict[str, Any]) -> list[Finding]:
-    """Of the folder of a task's sink as `node` sees it."""
+    """The findings in the folder of a task's sink, as `node` sees it."""
     again = AGAIN.get(task["mode"], AGAIN["full"])
     written = {run: task["written"][run] for run in answer["runs"] if run in task["written"]}
     if not written and not answer["runs"] and not any(task["written"].values()):
@@ -122,7 +124,7 @@ def of_folder(task: dict[str, Any], node: str, answer: dict[str, Any]) -> list[F
             what = f"run {run}: the manifest has {answer['runs'][run]} records, the ledger {records}"
             found.append(Finding(kind="records", node=node, task=task["id"], what=what, remedy=again))
     if task["gaps"]:
-        what = f"is over and lacks {_ranges(task['gaps'])} of {task['field']}"
+        what = f"has ended and lacks {_ranges(task['gaps'])} of {task['field']}"
         found.append(
             Finding(kind="coverage", task=task["id"], what=what, remedy="submit it again: gaps are collected")
         )

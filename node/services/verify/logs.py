@@ -120,7 +120,7 @@ class Mender:
                 gone = await self._retire(number)
                 if gone:
                     break
-        log.warning("a damaged log file was mended", file=number, folded=folded, gone=gone)
+        log.warning("a damaged log file was repaired", file=number, folded=folded, gone=gone)
         return {"folded": folded, "gone": gone}
 
     async def _leave(self, number: int) -> int:

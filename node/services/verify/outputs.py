@@ -87,7 +87,7 @@ def _manifest(store: Store, task: str) -> tuple[dict[str, Any], list[Problem]]:
     except (OSError, msgspec.DecodeError) as error:
         return {}, [("manifest", MANIFEST, f"cannot be read: {error}")]
     if found.get("task") != task:
-        return {}, [("manifest", MANIFEST, f"is that of task {found.get('task')}")]
+        return {}, [("manifest", MANIFEST, f"belongs to task {found.get('task')}")]
     try:
         wanted = _from_records(store, task)
     except Permanent as error:

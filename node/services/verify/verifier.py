@@ -322,7 +322,7 @@ class _Verification:
                         yield VerifyLine(stage="outputs", finding=finding)
                 yield VerifyLine(stage="outputs", done=done, total=len(by_node))
         if missing:
-            what = f"the tasks of {len(missing)} slots were not looked at: nobody who answers holds them"
+            what = f"the tasks of {len(missing)} slots were not checked: none of their replicas answers"
             yield VerifyLine(stage="outputs", finding=Finding(kind="unchecked", what=what))
 
     async def _output(self, task: dict[str, Any]) -> list[Finding]:

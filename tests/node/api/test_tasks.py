@@ -296,7 +296,7 @@ async def test_a_closer_look(client: Client, http: ClientSession, partial: Task)
         assert response.status == 404
         assert "has no run 'none'" in await response.text()
     assert {error.code for error in await client.errors(task)} == {"malformed"}
-    assert (await client.why(task)).reasons[0] == "it is over: partial"
+    assert (await client.why(task)).reasons[0] == "it has ended: partial"
     page = await client.dead_letters(task, limit=2)
     assert [letter.record for letter in page.items] == ["broken", "broken"]
     async with http.get(

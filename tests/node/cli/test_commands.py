@@ -360,7 +360,7 @@ def test_what_is_missing_and_why(mesh: RunningNode, capsys: Capture) -> None:
         ["covered", "2013-01-01T00:00:00Z", "2013-02-01T00:00:00Z"],
         ["gap", "2013-02-01T00:00:00Z", "2013-03-01T00:00:00Z"],
     ]
-    assert "is over and lacks [2013-02-01" in done(capsys, "verify", code=1)[0]
+    assert "has ended and lacks [2013-02-01" in done(capsys, "verify", code=1)[0]
     done(capsys, "delete", "days", "--yes")
 
 

@@ -59,7 +59,7 @@ def test_what_is_wrong_is_said(mesh: RunningNode, monkeypatch: pytest.MonkeyPatc
     err = capsys.readouterr().err
     assert "the value is empty" in err
     assert "without scheme, port and path" in err
-    assert "is no name for a secret" in err
+    assert "is not a valid name for a secret" in err
     assert CANARY not in err
 
 

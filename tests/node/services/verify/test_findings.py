@@ -64,7 +64,7 @@ def test_gaps_and_unknown_files_have_their_own_remedies() -> None:
     stranger = ("part", "x.jsonl", "is in the folder and not in the manifest")
     part, gap = of_folder(task(gaps=gaps, field="day"), "n", answer(problems=[stranger]))
     assert "not part of the result" in part.remedy
-    assert gap.what == "is over and lacks [0, 1), [1, 2), [2, 3) and 2 more of day"
+    assert gap.what == "has ended and lacks [0, 1), [1, 2), [2, 3) and 2 more of day"
 
 
 A, B, C = (b"heads", b"one"), (b"heads", b"two"), (b"other", b"three")

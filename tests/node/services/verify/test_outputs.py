@@ -74,7 +74,7 @@ async def test_the_folder_of_another_task_is_left_alone(tmp_path: Path) -> None:
     folder = await published(tmp_path)
     whole = (folder / MANIFEST).read_bytes()
     found = check(store_of(folder), "other", deep=True, repair=True)
-    assert found["problems"] == [("manifest", MANIFEST, "is that of task t")]
+    assert found["problems"] == [("manifest", MANIFEST, "belongs to task t")]
     assert (folder / MANIFEST).read_bytes() == whole
 
 
