@@ -63,7 +63,7 @@ trap 'echo "exit code $?"' ERR
 ask() { curl -sf -H "Authorization: Bearer $(cat ~/.local/share/collect-node/api.token)" $COLLECT_URL$1; }
 runs() { ask /v1/tasks/orders/runs | grep -o '"state":"succeeded"' | wc -l; }
 sleep() {
-    until command sleep 0.5; ask /readyz; do :; done > /dev/null 2>&1
+    until command sleep 1; ask /readyz; do :; done > /dev/null 2>&1
     if [ $1 = 60 ]; then
         local enough=$(($(runs) + 2))
         until [ $(runs) -ge $enough ]; do command sleep 0.3; done
