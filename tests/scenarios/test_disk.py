@@ -31,6 +31,13 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         yield folder
 
 
+def _fill(disk: Path, left: int) -> Path:
+    """A file that leaves so many bytes free. If the node takes the last bytes meanwhile, the write is short."""
+    with (disk / "ballast").open("wb", buffering=0) as ballast:
+        ballast.write(bytes(shutil.disk_usage(disk).free - left))
+    return disk / "ballast"
+
+
 @pytest.mark.root
 @needs_mounts
 @pytest.mark.parametrize("left", [256 << 10, 0])
@@ -38,9 +45,7 @@ async def test_a_full_disk_refuses_and_keeps(tmp_path: Path, small_disk: Path, l
     async with Mesh(tmp_path, "a") as mesh:
         (node,) = mesh.nodes
         kept = [(await submit(node, SPEC)).id for _ in range(5)]
-        ballast = small_disk / "ballast"
-        room = shutil.disk_usage(small_disk).free
-        ballast.write_bytes(bytes(room - left))
+        ballast = _fill(small_disk, left)
         async with node.client() as client:
             with pytest.raises(ProblemError, match=str(small_disk)) as refused:
                 await client.submit(SPEC)
@@ -170,8 +175,7 @@ async def test_who_cannot_write_its_disk_gives_its_slots_up(tmp_path: Path, smal
             return {(await look(others[0], ref)).steward for ref in ids}
 
         assert sick.id in await stewards()
-        ballast = small_disk / "ballast"
-        ballast.write_bytes(bytes(shutil.disk_usage(small_disk).free - (256 << 10)))
+        ballast = _fill(small_disk, 256 << 10)
 
         async def given_up() -> bool:
             seen = {one.id: one for one in (await cluster(others[0])).nodes}[sick.id]
