@@ -385,6 +385,8 @@ class Steward:
                 run = self._begin(work, merge.first_request(entry))
                 shard = run.shards["0"]
                 shard.state, (shard.node, shard.since) = "leased", since
+                shard.rate = effective(raw, merge.NOTHING_DESIRED).limits.rate
+                self.table.rates_changed[key] = work
                 self.table.backlog.track(work)
         return work
 

@@ -40,6 +40,15 @@ def test_a_changed_rate_reaches_running_shards() -> None:
     assert rates(desk) == [2.0, 2.0]
 
 
+def test_a_changed_rate_reaches_the_first_run_of_a_source_without_shards() -> None:
+    desk = Desk()
+    desk.join()
+    (task,) = desk.submit(spec(limits={"rate": 12.0}))
+    key = desk.one("solo").key
+    desk.wish(task, "limits", limits={"rate": 4.0})
+    assert desk.rates[key] == 4.0
+
+
 def test_a_shard_on_another_node_gets_its_new_rate() -> None:
     desks = [Desk(name) for name in "ab"]
     for desk in desks:
