@@ -126,11 +126,13 @@ async def _changes(
     )
     async with stream:
         part, begun, changed = _Part({}, [], []), clock(), clock()
-        while idle == "never" or clock() - changed < float(idle):
+        while True:
             change = await stream.try_next()
             if change is not None:
                 changed = clock()
                 part = _with(part, change)
+            elif idle != "never" and clock() - changed >= float(idle):
+                break
             full = len(part.records) >= context.batch_records or part.size >= context.batch_bytes
             if full or clock() - begun >= (PAUSE if part.size else KEPT):
                 yield part._replace(end={"token": stream.resume_token})

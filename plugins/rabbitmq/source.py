@@ -157,7 +157,11 @@ class RabbitCollector:
             async with asyncio.timeout(None if idle == "never" else float(idle)):
                 found = [await self._next()]
         except TimeoutError:
-            return []
+            for _ in range(2):  # messages may be under way, and only the first answer can overtake them
+                await self.check()
+            if self._arrived.empty():
+                return []
+            found = [await self._next()]
         if self._arrived.qsize() < most:
             await asyncio.sleep(GATHERED)
         size = len(found[0].body)

@@ -54,10 +54,14 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class Changes(msgspec.Struct, frozen=True):
-    """The rows that changed up to `place`, by key, each with its last change."""
+    """The rows that changed up to `place`, by key, each with its last change.
+
+    `behind`: some of what the log held at the start is still unread.
+    """
 
     rows: dict[tuple[Any, ...], Change]
     place: Place
+    behind: bool
 
 
 async def check_settings(db: Mysql) -> None:
@@ -91,6 +95,7 @@ async def follow(
 
     `log`: a connection for the log alone. `db`: a connection that may be used until the next change is asked for.
     """
+    end, behind = await end_of_log(db), True
     stream = BinLogStream(
         log.connection,
         db.connection,
@@ -115,9 +120,15 @@ async def follow(
                 place = msgspec.structs.replace(place, rows=place.rows + len(found))
             elif (following := _after(event, place, table)) != place:
                 skipped, place = 0, following
+            if isinstance(event, HeartbeatLogEvent) or _order(place) >= _order(end):
+                behind = False
             if len(rows) >= most or time.monotonic() - begun >= PAUSE:
-                yield Changes(rows, place)
+                yield Changes(rows, place, behind)
                 rows, begun = {}, time.monotonic()
+
+
+def _order(place: Place) -> tuple[int, str, int]:
+    return len(place.file), place.file, place.at
 
 
 def _after(event: Any, place: Place, table: tuple[str, str]) -> Place:

@@ -136,8 +136,8 @@ class MysqlChanges:
 
         since, options = context.request.since, self._options
         known = context.resume or (None if since is None else since.value)
+        await check_settings(db)
         if known is None:
-            await check_settings(db)
             place = msgspec.structs.replace(await end_of_log(db), copying=options.existing)
         else:
             place = msgspec.convert(known, Place)
@@ -154,7 +154,7 @@ class MysqlChanges:
             yield await _current(db, one, some.rows), some.place
             if some.rows:
                 changed = time.monotonic()
-            elif options.idle != "never" and time.monotonic() - changed >= float(options.idle):
+            elif not some.behind and options.idle != "never" and time.monotonic() - changed >= options.idle:
                 return
 
 

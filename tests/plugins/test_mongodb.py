@@ -368,7 +368,7 @@ async def test_a_single_server_without_transactions(tmp_path: Path) -> None:
 async def changes(url: str, since: Since | None = None, **options: Any) -> list[Batch]:
     source = MongoChanges()
     await source.initialize(
-        plugin_context(MongoChanges.Options(url=url, collection="rows", idle=0.1, **options))
+        plugin_context(MongoChanges.Options(url=url, collection="rows", idle=1e-9, **options))
     )
     context = CollectContext(request=full(mode="incremental", since=since), shard=ShardPlan(key="0"))
     try:

@@ -59,12 +59,12 @@ async def test_fields_from_properties_and_messages_that_are_no_records(rabbitmq:
     at = dt.datetime(2024, 1, 31, 10, tzinfo=dt.UTC)
     await queue.put([{"a": 1}, b"{", [1], b"\xff"], message_id="m", timestamp=at, headers={"x": at})
     properties = {"id": "message_id", "key": "routing_key", "at": "timestamp", "h": "headers"}
-    (batch,) = await taken(queue, properties=properties)
+    batches = await taken(queue, idle=1e-9, properties=properties)
     found = {"id": "m", "key": queue.name, "at": "2024-01-31T10:00:00Z", "h": {"x": "2024-01-31T10:00:00Z"}}
-    assert batch.records == [{"a": 1, **found}]
-    assert [one.raw for one in batch.rejected] == ["{", "[1]", "\ufffd"]
-    (batch,) = await taken(queue, format="text")
-    assert [record["text"] for record in batch.records] == ['{"a": 1}', "{", "[1]"]
+    assert [record for batch in batches for record in batch.records] == [{"a": 1, **found}]
+    assert [one.raw for batch in batches for one in batch.rejected] == ["{", "[1]", "\ufffd"]
+    batches = await taken(queue, format="text")
+    assert [record["text"] for batch in batches for record in batch.records] == ['{"a": 1}', "{", "[1]"]
 
 
 async def test_a_limit_ends_the_run_and_the_rest_stays(rabbitmq: str) -> None:

@@ -17,7 +17,7 @@ __all__ = ["mysql"]
 async def changes(base: Base, since: Any = None, resume: Any = None, **options: Any) -> list[Batch]:
     collector, request = MysqlChanges(), full(mode="incremental", since=Since("", since))
     await collector.initialize(
-        plugin_context(MysqlChanges.Options(url=base.url, table="t", idle=0.1, **options))
+        plugin_context(MysqlChanges.Options(url=base.url, table="t", idle=1e-9, **options))
     )
     context = CollectContext(request=request, shard=ShardPlan(key="0"), resume=resume, batch_records=1000)
     try:
@@ -76,6 +76,16 @@ async def test_a_shard_resumes_within_a_transaction(mysql: Base) -> None:
     rest = await changes(mysql, begin, resume=batches[1].end)
     assert rest[0].start == batches[1].end
     assert told(rest) == [record for batch in batches[2:] for record in batch.records]
+
+
+async def test_a_run_reads_past_the_changes_of_other_tables(
+    mysql: Base, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("plugins.sql.binlog.PAUSE", 0)
+    mysql.run("CREATE TABLE t (id int PRIMARY KEY)")
+    begin = (await changes(mysql, existing=False))[-1].end
+    mysql.run("CREATE TABLE other (id int)", "INSERT INTO t VALUES (1)", "FLUSH BINARY LOGS")
+    assert told(await changes(mysql, begin)) == [{"id": 1, "_change": "insert"}]
 
 
 async def test_keys_are_those_of_the_table(mysql: Base) -> None:
