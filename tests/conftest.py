@@ -23,6 +23,7 @@ STATE = tempfile.TemporaryDirectory(prefix="collect-tests-")
 os.environ["XDG_STATE_HOME"] = STATE.name
 """Nodes and clients of the tests meet here, apart from those of the user."""
 REQUIRE_ALL = os.environ.get("REQUIRE_ALL", "") not in ("", "0")
+PLACE = pytest.StashKey[int]()
 
 
 @pytest.hookimpl(wrapper=True)
@@ -38,6 +39,8 @@ def pytest_collection() -> Generator[None, object, object]:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items[:] = dealt(items, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), lambda item: item.nodeid)
+    for place, item in enumerate(items):
+        item.stash[PLACE] = place
 
 
 @pytest.hookimpl(wrapper=True)
@@ -63,6 +66,13 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
     ):
         with warnings.catch_warnings(action="ignore", category=ResourceWarning):
             gc.collect()
+
+
+@pytest.hookimpl(specname="pytest_runtest_teardown", trylast=True)
+def pytest_end_shared_fixtures(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    """A process may take over earlier tests of the same folder. They must not get a node that later tests have used."""
+    if nextitem and nextitem.stash[PLACE] < item.stash[PLACE]:
+        item.session._setupstate.teardown_exact(item.session)  # type: ignore[arg-type]  # the servers stay
 
 
 def _require(report: Any) -> None:

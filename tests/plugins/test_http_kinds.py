@@ -374,13 +374,16 @@ async def test_a_request_for_each_record_of_another(api: Api) -> None:
 
 async def test_children_are_requested_side_by_side_and_come_in_order(api: Api) -> None:
     """The third one fails. What stands before it is kept, and nothing else is left behind."""
-    now, most = 0, 0
+    now, most, several = 0, 0, asyncio.Event()
 
     async def handle(request: web.Request) -> web.Response:
         nonlocal now, most
         if request.path == "/rooms":
             return web.json_response(list(range(8)))
         now, most = now + 1, max(most, now + 1)
+        if now >= 3:
+            several.set()
+        await asyncio.wait_for(several.wait(), 20)
         await asyncio.sleep(0.01 * (8 - int(request.path[-1])))
         now -= 1
         return web.json_response([{"in": request.path[-1]}], status=500 if request.path[-1] == "3" else 200)

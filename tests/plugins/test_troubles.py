@@ -249,7 +249,7 @@ async def test_expired_certificate(
     system: str, plugin: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", str(EXPIRED))  # otherwise it would not be trusted either
-    monkeypatch.setattr("plugins.mongodb.connection.PATIENCE", 500)
+    monkeypatch.setattr("plugins.mongodb.connection.PATIENCE", 3000)  # the handshake must fit in
     with _expired(BEGIN.get(system, ())) as host:
         await tell(system, plugin, host, told, tmp_path, **ENCRYPTED[system])
 

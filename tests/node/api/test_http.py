@@ -22,6 +22,7 @@ from node.problems import refuse
 from node.schema import Problem, Task
 from tests.node.api.conftest import ROUTES, route, serve
 from tests.node.running import RunningNode, over, ready
+from tests.node.transport.kit import until
 
 GOOD: dict[str, Any] = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 
@@ -232,6 +233,7 @@ async def test_mesh(tmp_path: Path) -> None:
             assert (await client.drain_node("second")).drain is not None
             assert (await client.drain_node("second", cancel=True)).drain is None
             second.close()
+            first.run(until(lambda: second.app.me not in first.app.core.ownership.live(), "it is gone"))
             forgotten = await client.forget_node(second.app.me)
             assert (forgotten.id, forgotten.state) == (second.app.me, "left")
             kinds = {(plugin["kind"], plugin["name"]) for plugin in await client.plugins()}
@@ -292,14 +294,17 @@ async def test_an_event_id_of_another_start_resets(client: Client, after: str) -
 
 async def test_an_idle_stream_beats(http: ClientSession, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.services.events.routes.HEARTBEAT_INTERVAL", 0.01)
-    async with http.get("/v1/events", timeout=ClientTimeout(total=10)) as response:
+    async with http.get("/v1/events?scope=node&task=none", timeout=ClientTimeout(total=10)) as response:
         assert response.content_type == "text/event-stream"
         assert await response.content.readuntil(b"\n\n") == b": heartbeat\n\n"
         assert await response.content.readuntil(b"\n\n") == b": heartbeat\n\n"
 
 
-async def test_what_is_under_way_does_not_hold_up_the_end(tmp_path: Path) -> None:
+async def test_what_is_under_way_does_not_hold_up_the_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The parts that answer a request had ended before it, and the node waited for an answer in vain."""
+    monkeypatch.setattr("node.api.server.SHUTDOWN", 600)
     node = RunningNode(tmp_path)
     node.run(ready(node.app))
 
@@ -318,7 +323,7 @@ async def test_what_is_under_way_does_not_hold_up_the_end(tmp_path: Path) -> Non
         await response.content.readuntil(b"\n\n")
         await ask()
         asking = asyncio.create_task(ask_again())
-        async with asyncio.timeout(1.5):
+        async with asyncio.timeout(25):
             await asyncio.to_thread(node.close)
         assert b'"state":"left"' in await response.content.read(), "it ends with what happened last"
         await asking

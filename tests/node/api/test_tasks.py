@@ -310,6 +310,7 @@ async def test_a_closer_look(client: Client, http: ClientSession, partial: Task)
             assert response.content_type == "application/problem+json"
 
 
+@pytest.mark.usefixtures("partial")
 async def test_what_is_missing_of_a_range(client: Client) -> None:
     spec = {**LATER, "mode": "range", "range": {"field": "n", "from": 0, "to": 9}}
     spec["source"] = {"plugin": "jsonl", "path": "partial.jsonl"}

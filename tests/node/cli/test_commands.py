@@ -6,6 +6,7 @@ import re
 import shlex
 import subprocess
 import sys
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -15,15 +16,16 @@ from structlog.testing import capture_logs
 
 from node.cli.app import COMMANDS, GROUPS, build, run
 from node.cli.drain import line, share
+from node.cli.watch import Lines
 from node.client.client import Client
-from node.schema import Drain
+from node.schema import Drain, Task
 from tests.node.running import RunningNode, over, ready
 from tests.node.transport.kit import until
 
 LATER = {"schedule": "0 0 1 1 *"}
 """Of a task that has not ended when the test looks at it."""
-SLOW = {"limits": {"rate": "100/s", "batch_records": 1}}
-"""Of a task that works for a tenth of a second."""
+SLOW = {"source": {"plugin": "bench", "records": 1000}, "limits": {"rate": "20/s"}}
+"""Of a task that works for a minute, unless its rate is raised."""
 
 Capture = pytest.CaptureFixture[str]
 
@@ -408,8 +410,19 @@ def test_wait(capsys: Capture) -> None:
     assert "is paused, not succeeded, after 0 s" in said
 
 
-@pytest.mark.usefixtures("mesh", "ended")
-def test_watch_many(capsys: Capture) -> None:
+@pytest.mark.usefixtures("ended")
+def test_watch_many(mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def hurry() -> None:
+        async with Client([mesh.url]) as client:
+            await client.patch("slow", {"limits": {"rate": 1_000_000}})
+
+    class Hurrying(Lines):
+        def update(self, tasks: Sequence[Task], trouble: str | None) -> None:
+            super().update(tasks, trouble)
+            if (tasks[0].state, tasks[0].revision) == ("running", 0):
+                mesh.run(hurry())
+
+    monkeypatch.setattr("node.cli.watch.Lines", Hurrying)
     done(capsys, "submit", task("slow", **SLOW))
     out, _ = done(capsys, "watch", "slow", "dead", code=3)
     states = [line.split()[1] for line in out.splitlines() if line.startswith("slow ")]
@@ -439,6 +452,9 @@ def test_control_by_filter(capsys: Capture) -> None:
     assert "applied to 1 tasks" in done(capsys, "retry", "--state", "failed", "--name", "bad", "--yes")[0]
     assert "no task matches" in done(capsys, "retry", "--state", "paused", *mine)[0]
     assert "applied to 2 tasks" in done(capsys, "pause", *mine, "--yes")[0]
+    done(capsys, "wait", "bad", "--until", "failed")
+    done(capsys, "submit", task("filter-other", **LATER))
+    done(capsys, "pause", "filter-other")
     told = done(capsys, "resume", "--all", "--yes")[0]
     assert int(told.split()[3]) > 2
     assert done(capsys, "list", *mine)[0].count("scheduled") == 2
@@ -621,6 +637,7 @@ def test_a_node_is_drained_and_forgotten(tmp_path: Path, capsys: Capture) -> Non
         assert "is alive" in done(capsys, "drain", "two", "--forget", *here, code=1)[1]
         one.run(until(lambda: two.app.me in one.app.core.leases.maps.members, "two votes"))
         two.close()
+        one.run(until(lambda: two.app.me not in one.app.core.ownership.live(), "two is gone"))
         assert "warning: node two" in done(capsys, "cluster", *here)[1]
         assert "two" in done(capsys, "drain", "two", "--forget", *here)[0]
         assert done(capsys, "cluster", *here)[1] == ""

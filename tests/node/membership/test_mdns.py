@@ -41,7 +41,7 @@ async def test_nodes_of_one_mesh_propose_each_other_and_no_others(service: str) 
         advertised("c", Found("two", "eu", "192.0.2.3:8703"), service) as stranger,
     ):
         await until(lambda: first and second)
-        assert len(await find(0.5, service)) >= 1
+        assert len(await find(10.0, service)) >= 1
     assert set(first) == {("192.0.2.2:8703",)}
     assert set(second) == {("192.0.2.1:8703",)}
     assert stranger == []

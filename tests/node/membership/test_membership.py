@@ -99,7 +99,7 @@ async def test_a_crash_is_seen_as_death(mesh: Mesh) -> None:
     one, other, gone = await mesh.joined(3)
     await mesh.stop("n2")
     await until(lambda: one.sees(gone) is other.sees(gone) is State.DEAD)
-    assert (gone.id, State.SUSPECT, State.DEAD) in one.changes
+    await until(lambda: (gone.id, State.SUSPECT, State.DEAD) in one.changes, "the main loop is told")
     assert one.sees(other) is State.ALIVE
 
 
@@ -319,8 +319,8 @@ async def test_a_node_whose_main_loop_hangs_is_declared_not_ready(mesh: Mesh) ->
         return other.membership.snapshot()[one.id].meta
 
     one.membership.set_meta(Meta(name="n0", ready=True))
-    assert not one.membership.beat()
     await until(lambda: meta().ready)
+    assert not one.membership.beat()
     await until(lambda: not meta().ready)
     assert meta().reason == "its main loop hangs"
     assert other.sees(one) is State.ALIVE

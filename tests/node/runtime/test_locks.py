@@ -2,9 +2,11 @@
 
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from node.clock import boottime
 from node.core.protocol.jobs import Report
 from node.execution.plugin_context import TaskLocks
 from node.execution.roots import FolderRoots
@@ -16,6 +18,15 @@ from plugins.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import registry
 from tests.node.runtime.alone import lone_locks
+from tests.node.transport.kit import until
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """The clock of the locks stands still, so that none expires on a busy machine."""
+    made = Mock(return_value=boottime())
+    monkeypatch.setattr("time.clock_gettime", made)
+    return made
 
 
 async def test_one_holder_and_tokens_that_grow(tmp_path: Path) -> None:
@@ -55,12 +66,26 @@ async def test_a_restart_forgets_no_promise(tmp_path: Path) -> None:
         assert (second.token or 0) > (first.token or 0)
 
 
-async def test_a_plugin_holds_a_lock_while_its_block_runs(tmp_path: Path) -> None:
+async def test_a_plugin_holds_a_lock_while_its_block_runs(
+    tmp_path: Path, clock: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    end, over = clock() + 2.2, asyncio.Event()
+
+    async def sleep(seconds: float) -> None:
+        if clock() >= end:
+            over.set()
+            await asyncio.Event().wait()
+        clock.return_value += seconds
+
+    monkeypatch.setattr(
+        "node.execution.plugin_context.asyncio",
+        Mock(wraps=asyncio, sleep=sleep, CancelledError=asyncio.CancelledError),
+    )
     async with lone_locks(tmp_path) as locks:
         mine = TaskLocks(locks.answer, "t", lambda: "task 1")
         others = TaskLocks(locks.answer, "t", lambda: "task 2")
         async with mine.hold("x", ttl=1) as lock:
-            await asyncio.sleep(2.2)  # it is renewed meanwhile
+            await asyncio.wait_for(over.wait(), 20)  # it is renewed meanwhile
             lock.check()
             seen = await locks.read("t", "x")
             assert (seen.holder, seen.token) == ("task 1", lock.number)
@@ -80,8 +105,7 @@ async def test_a_plugin_learns_that_its_lock_is_lost(tmp_path: Path) -> None:
             async with mine.hold("x", ttl=1) as lock:
                 await locks.release("t", "x", token=lock.number)
                 taken = await locks.acquire("t", "x", holder="bob", ttl=60, key="k")
-                await asyncio.sleep(0.6)
-                assert lock.lost
+                await until(lambda: lock.lost, "the renewal is refused")
         assert caught.value.code == "lock-lost"
         assert (await locks.read("t", "x")).token == taken.token
 

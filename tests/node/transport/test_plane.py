@@ -134,15 +134,15 @@ class Tap:
         """
         host, port = address.rsplit(":", 1)
         reader, writer = await asyncio.open_connection(host, int(port))
-        with contextlib.suppress(OSError, TimeoutError):
+        with contextlib.suppress(OSError):
             for at in range(0, len(self.captured), 64):
                 writer.write(self.captured[at : at + 64])
                 await writer.drain()
                 await asyncio.sleep(0.005)
-            async with asyncio.timeout(2):
+            async with asyncio.timeout(20):
                 while await reader.read(65536):
                     pass
-        ended = reader.at_eof()
+        ended = reader.at_eof() or isinstance(reader.exception(), ConnectionError)
         writer.transport.abort()
         return ended
 

@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import closing
 from itertools import product
 from pathlib import Path
@@ -23,11 +23,16 @@ from node.services.metrics.exposition import MOST, Exposition
 from node.services.tasks.metrics import metrics_of
 from tests.node.core.desk import Desk
 from tests.node.host import host_of
-from tests.node.running import RunningNode, node, over, ready
-
-__all__ = ["node"]
+from tests.node.running import RunningNode, over, ready
 
 Series = dict[tuple[str, frozenset[tuple[str, str]]], float]
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    with closing(RunningNode(tmp_path_factory.mktemp("node"))) as made:
+        made.run(ready(made.app))
+        yield made
 
 
 @pytest.fixture

@@ -21,6 +21,7 @@ from state.storage.archive import Rotten, Row, packed, unpacked
 from tests.node.core.desk import member
 from tests.node.host import archive
 from tests.node.runtime.alone import LoneNode
+from tests.node.transport.kit import until
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 
@@ -164,12 +165,12 @@ async def test_compaction_and_handoff_go_on_after_damage(
     monkeypatch.setattr("node.runtime.compaction.INTERVAL", 0.0)
     before = len(driver._tasks)
     compaction = asyncio.create_task(driver.compactor.run())
-    for _ in range(2):
-        driver._transfer.offer(B, 3)
-        await asyncio.sleep(0.02)
+    driver._transfer.offer(B, 3)
+    await until(lambda: "names" in calls)
+    driver._transfer.offer(B, 3)
+    await until(lambda: calls["names"] > 1 and calls.get("round", 0) > 3, "both go on after an error")
     compaction.cancel()
     assert calls["names"] == 2
-    assert calls["round"] > 3
     assert len(driver._tasks) == before
 
 
