@@ -14,7 +14,7 @@ from aiohttp import web
 
 from node.client.client import ProblemError
 from node.schema import Task
-from tests.scenarios.mesh import Mesh, finished, submit, until
+from tests.scenarios.mesh import Mesh, finished, set_rate, submit, until
 
 pytestmark = pytest.mark.processes
 
@@ -138,7 +138,7 @@ async def test_pause_stops_writing_and_resume_goes_on(tmp_path: Path) -> None:
         node = mesh.nodes[0]
         sink = {"plugin": "sqlite", "path": "rows.db", "table": "rows", "key": ["id"], "mode": "upsert"}
         source = {"plugin": "csv", "path": "rows.csv"}
-        task = await submit(node, {"name": "p", "source": source, "sink": sink, "limits": {"rate": "1500/s"}})
+        task = await submit(node, {"name": "p", "source": source, "sink": sink, "limits": {"rate": "200/s"}})
         async with node.client() as client:
 
             async def begun() -> bool:
@@ -156,6 +156,7 @@ async def test_pause_stops_writing_and_resume_goes_on(tmp_path: Path) -> None:
             before = (await client.task(task.id)).run
             assert before is not None
             assert 0 < before.records.written < 6000
+            await set_rate(node, task.id, 6000)
             await client.control(task.id, "resume")
         done = await finished(node, task.id)
         assert done.state == "succeeded"

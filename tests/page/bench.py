@@ -8,8 +8,7 @@ from statistics import median
 
 from node.client.client import encode
 from tests.page.browser import chromium, new_tab
-from tests.scenarios.mesh import Mesh, until
-from tests.scenarios.test_alerts import PATIENT
+from tests.scenarios.mesh import PATIENT, Mesh, until
 
 TASKS, BATCH = 1_000_000, 20_000
 LINE = encode({"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}) + b"\n"

@@ -16,8 +16,7 @@ from tests.node.services.alerts.inbox import configure, listening
 from tests.node.services.tenants.conftest import create
 from tests.page.browser import BROWSER, Tab, chromium, new_tab
 from tests.page.test_page import spec
-from tests.scenarios.mesh import Mesh, until
-from tests.scenarios.test_alerts import PATIENT
+from tests.scenarios.mesh import PATIENT, Mesh, until
 
 PICTURED = {"overview-light", "tasks-light", "task-dark", "alerts-light"}
 SELDOM = {"schedule": "0 6 29 2 *", "limits": {"shards": 1}}

@@ -79,6 +79,10 @@ class Place(NamedTuple):
         return f"{host}:{port}", f"{host}:{port + 3}"
 
 
+PATIENT = Place(flags=("--profile", "lan"))
+"""The profile `local` declares a node dead that stalls for a second, and compacts a slot after three quiet seconds."""
+
+
 class Node:
     """One `collect-node`."""
 
@@ -291,6 +295,12 @@ async def look(node: Node, ref: str) -> Task:
         return await client.task(ref)
 
 
+async def set_rate(node: Node, ref: str, rate: float) -> None:
+    """A run that must outlast a step is slow during that step, and fast afterwards."""
+    async with node.client() as client:
+        await until(lambda: client.patch(ref, {"limits": {"rate": rate}}), f"task {ref} has the rate {rate}")
+
+
 async def shards(node: Node, ref: str) -> list[Shard]:
     async with node.client() as client:
         return await client.shards(ref)
@@ -307,7 +317,10 @@ async def _over(node: Node, ref: str) -> Task | None:
 
 
 async def written(node: Node, ref: str, records: int, within: float = 60) -> Task:
-    """The task, as soon as so many records are written."""
+    """The task, as soon as so many records are written.
+
+    Records count at the end of their shard, or after ten seconds. So half of a short run is over before the first do.
+    """
 
     async def enough() -> Task | None:
         task = await look(node, ref)

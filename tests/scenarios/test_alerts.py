@@ -7,11 +7,9 @@ import pytest
 from node.client.alerts import Silence
 from node.client.client import encode
 from tests.node.services.alerts.inbox import configure, firing, listening
-from tests.scenarios.mesh import Mesh, Place
+from tests.scenarios.mesh import PATIENT, Mesh
 
 pytestmark = pytest.mark.processes
-PATIENT = Place(flags=("--profile", "lan"))
-"""A busy host must not make a node look dead: two nodes would send then."""
 FAILING = {
     "source": {"plugin": "bench", "records": 1},
     "sink": {"plugin": "discard"},

@@ -1,6 +1,5 @@
 """A node whose data directory was put back to an older copy: it rejoins, and nothing is lost or doubled."""
 
-import asyncio
 import shutil
 import signal
 import time
@@ -10,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from node.security.keys import boot_floor
-from tests.scenarios import ledgers
-from tests.scenarios.mesh import Mesh, Node, Place, cluster, finished, look, submit, until
+from tests.scenarios.mesh import PATIENT, Mesh, Node, cluster, finished, look, submit, until
+from tests.scenarios.test_disk import equal_on_disk
 
 pytestmark = pytest.mark.processes
 
@@ -47,17 +46,11 @@ async def _tells(node: Node, ids: list[str]) -> bool:
 
 
 async def _all_equal(mesh: Mesh, ids: list[str]) -> None:
-    """Every node tells of every task; stopped, all disks hold the same envelopes and content."""
+    """Every node tells of every task, and all disks hold the same envelopes and content."""
 
     for node in mesh.nodes:
         await until(partial(_tells, node, ids), f"{node.name} tells of all tasks", 30)
-    await asyncio.sleep(2)  # two rounds of digests: what differs now would differ for ever
-    for node in mesh.nodes:
-        node.send(signal.SIGKILL, workers=True)
-        await node.ended()
-    first, *others = (ledgers.contents(node.data) for node in mesh.nodes)
-    for other in others:
-        assert other == first
+    await until(partial(equal_on_disk, mesh), "all disks hold the same", 30, 1.0)
 
 
 async def test_an_old_backup_rejoins_under_a_new_boot(tmp_path: Path) -> None:
@@ -94,7 +87,7 @@ async def test_a_backup_under_a_clock_that_is_behind_stops_and_then_rejoins(tmp_
     profile `local` that time can be shorter than a start on a busy host.
     """
     backup = tmp_path / "backup"
-    async with Mesh(tmp_path, place=lambda _: Place(flags=("--profile", "lan"))) as mesh:
+    async with Mesh(tmp_path, place=lambda _: PATIENT) as mesh:
         restored, other, _ = mesh.nodes
         await _stop(restored)
         shutil.copytree(restored.data, backup)

@@ -133,7 +133,7 @@ async def test_damaged_places_are_fetched_again_and_hold(tmp_path: Path) -> None
         assert f"{log} is damaged at byte 0 " in said
         await broken.start("--salvage")
         await mesh.ready()
-        await until(partial(_equal_on_disk, mesh), "all disks hold the same", 30, 1.0)
+        await until(partial(equal_on_disk, mesh), "all disks hold the same", 30, 1.0)
         for node in mesh.nodes:
             await node.kill()
         await broken.start()  # what was fetched lies behind what needs it, and this start finds its way alone
@@ -145,7 +145,7 @@ async def test_damaged_places_are_fetched_again_and_hold(tmp_path: Path) -> None
         await until(all_there, "it has every task itself", 30)
 
 
-async def _equal_on_disk(mesh: Mesh) -> bool:
+async def equal_on_disk(mesh: Mesh) -> bool:
     first, *others = [ledgers.contents(node.data) for node in mesh.nodes]
     return all(other == first for other in others)
 
@@ -179,9 +179,9 @@ async def test_who_cannot_write_its_disk_gives_its_slots_up(tmp_path: Path, smal
 
         async def given_up() -> bool:
             seen = {one.id: one for one in (await cluster(others[0])).nodes}[sick.id]
-            assert seen.state == "alive"
+            assert seen.state in ("alive", "suspect")  # a late answer to one ping makes a suspect
             told = seen.reason is not None and "disk" in seen.reason and not seen.ready
-            return told and sick.id not in await stewards()
+            return told and seen.state == "alive" and sick.id not in await stewards()
 
         await until(given_up, "the node without a disk stewards nothing", 20)
         ballast.unlink()

@@ -72,6 +72,11 @@ async def test_the_wish_outlives_whoever_heard_it_and_a_restart(tmp_path: Path) 
             state = await seen(a, c)
             return state is not None and state.state == "alive" and state.draining and state.slots == 0
 
+        async def dead() -> bool:
+            state = await seen(a, b)
+            return state is not None and state.state == "dead"
+
+        await until(dead, "a knows that b is dead")
         await until(drained, "c is still drained after its restart")
         said = await collect(a, "drain", "a")
         assert said.returncode == 1

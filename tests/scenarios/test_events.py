@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from node.client.client import Client
-from tests.scenarios.mesh import Mesh, submit
+from tests.scenarios.mesh import PATIENT, Mesh, submit
 
 pytestmark = pytest.mark.processes
 
@@ -16,7 +16,7 @@ TASKS = 30
 
 
 async def test_every_task_is_told_of_at_any_node(tmp_path: Path) -> None:
-    async with Mesh(tmp_path) as mesh, Client([mesh.nodes[0].url]) as client:
+    async with Mesh(tmp_path, place=lambda _: PATIENT) as mesh, Client([mesh.nodes[0].url]) as client:
         ended: dict[str, str] = {}
         members: list[tuple[str, str]] = []
 

@@ -31,7 +31,7 @@ async def test_one_killed_and_one_stopped(tmp_path: Path, turn: int) -> None:
     async with Mesh(tmp_path) as mesh:
         task = (await submit(rng.choice(mesh.nodes), flights.spec())).id
         share = rng.uniform(0.1, 0.9)
-        await written(mesh.nodes[0], task, int(flights.ROWS * share))
+        await _reached(mesh.nodes[0], task, share)
         victim = await _victim(mesh, task, rng)
         stopped, survivor = rng.sample([node for node in mesh.nodes if node is not victim], 2)
         whole = rng.random() < 0.5
@@ -45,6 +45,17 @@ async def test_one_killed_and_one_stopped(tmp_path: Path, turn: int) -> None:
         for node in (survivor, stopped):
             assert (await finished(node, task)).state == "succeeded"
         flights.check_published(mesh.root / "out", flights.expected())
+
+
+async def _reached(node: Node, task: str, share: float) -> None:
+    """The last third of the rows is committed within a second of the end. A busy host may miss that second."""
+    await written(node, task, int(flights.ROWS * min(share, 0.6)))
+
+    async def enough() -> bool:
+        run = (await look(node, task)).run
+        return run is not None and run.records.written >= flights.ROWS * share
+
+    await until(enough, f"{share:.0%} of the rows")
 
 
 async def _victim(mesh: Mesh, task: str, rng: random.Random) -> Node:

@@ -49,9 +49,9 @@ async def test_a_frozen_nodes_lock_goes_to_another_with_a_larger_token(tmp_path:
     async with Mesh(tmp_path) as mesh:
         a, b, c = mesh.nodes
         await voting(a, b, c)
-        first = await taken(a, "import", "alice")
+        first = await taken(a, "import", "alice", ttl=3 * TTL)  # it must outlast three requests
         assert first.held
-        assert 0 < first.expires_in < TTL
+        assert 0 < first.expires_in < 3 * TTL
         with pytest.raises(ProblemError) as caught:
             await hold(b, "import", "bob")
         assert status(caught) == 409

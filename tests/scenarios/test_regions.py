@@ -10,7 +10,18 @@ import pytest
 
 from node.schema import Task
 from plugins.files.sink import MANIFEST
-from tests.scenarios.mesh import Node, Place, cluster, finished, look, submit, until, written
+from tests.scenarios.mesh import (
+    Node,
+    Place,
+    cluster,
+    finished,
+    look,
+    set_rate,
+    shards,
+    submit,
+    until,
+    written,
+)
 from tests.scenarios.net import Far, NetMesh
 from tests.scenarios.rights import needs_networks
 
@@ -136,7 +147,7 @@ async def test_a_dead_region_is_taken_over_and_its_tasks_go_home(tmp_path: Path)
         lay(mesh.root)
         eu, us = mesh.of("eu")[0], mesh.of("us")[0]
         task = await submit(eu, slow("moved"))
-        stays = await submit(eu, slow("stays", placement={"region": "eu"}))
+        stays = await submit(eu, slow("stays", rate=40, placement={"region": "eu"}))
         await written(eu, task.id, 1)
         await asyncio.sleep(5.0)  # the copies are compared each second
         for node in mesh.of("eu"):
@@ -145,13 +156,15 @@ async def test_a_dead_region_is_taken_over_and_its_tasks_go_home(tmp_path: Path)
         ended = await finished(us, task.id)
         assert ended.state == "succeeded"
         assert (await look(us, stays.id)).state != "succeeded"
+        homes = {node.id for node in mesh.of("eu")}
+        assert {shard.node for shard in await shards(us, stays.id) if shard.node} <= homes
         assert mesh.rows("moved") == list(range(ROWS))
 
         await asyncio.gather(*(mesh.start(node) for node in mesh.of("eu")))
         await mesh.ready()
+        await set_rate(eu, stays.id, ROWS)
         assert (await finished(eu, stays.id)).state == "succeeded"
         assert (await finished(eu, task.id)).state == "succeeded"
-        homes = {node.id for node in mesh.of("eu")}
 
         async def home() -> bool:
             return {(await look(us, one.id)).steward for one in (task, stays)} <= homes

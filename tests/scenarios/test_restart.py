@@ -73,9 +73,9 @@ async def test_a_life_that_was_lived_before_ends_at_once(tmp_path: Path) -> None
         await old.ended()
         shutil.rmtree(old.data)
         copy.rename(old.data)
-        await old.start()
-        assert await old.ended() == 1
-        assert "restored from a backup" in old.log.read_text()
+        code, said = await old.refused()
+        assert code == 1, said
+        assert "restored from a backup" in said
         assert boot.read_text() == "1000000002\n"  # above the life that the others know
         await old.start()
         await mesh.ready()

@@ -10,9 +10,15 @@ import pytest
 from node.client.client import ProblemError
 from tests.scenarios import flights
 from tests.scenarios.load import Load
-from tests.scenarios.mesh import Mesh, Node, cluster, finished, holders, look, submit, until, written
+from tests.scenarios.mesh import PATIENT, Mesh, Node, cluster, finished, holders, look, submit, until, written
 
 pytestmark = pytest.mark.processes
+
+
+async def _control(nodes: list[Node], action: str) -> None:
+    for node in nodes:
+        async with node.client() as client:
+            await client.control_node(node.id, action)
 
 
 @pytest.mark.shared
@@ -28,6 +34,7 @@ async def test_a_node_leaves_and_another_joins_in_mid_run(tmp_path: Path) -> Non
         rest = [node for node in mesh.nodes if node is not leaving]
         state = {node.id: node.state for node in (await cluster(rest[0])).nodes}
         assert state.get(leaving.id, "left") == "left"
+        await _control(rest, "pause")  # or they may take the last shards before the new node has started
         fresh = mesh.add("d")
         await fresh.start("--join", rest[0].token)
 
@@ -36,6 +43,7 @@ async def test_a_node_leaves_and_another_joins_in_mid_run(tmp_path: Path) -> Non
             return fresh.id in await holders(rest[0], task)
 
         await until(works, "the new node holds a running shard")
+        await _control(rest, "resume")
         for node in (*rest, fresh):
             assert (await finished(node, task)).state == "succeeded"
         flights.check_published(mesh.root / "out", flights.expected())
@@ -60,7 +68,7 @@ async def test_all_are_restarted_one_after_another(tmp_path: Path) -> None:
 
 async def test_any_node_answers_for_any_task(tmp_path: Path) -> None:
     spec = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
-    async with Mesh(tmp_path) as mesh:
+    async with Mesh(tmp_path, place=lambda _: PATIENT) as mesh:
         ids = [(await submit(node, spec)).id for node in mesh.nodes for _ in range(4)]
         for node in mesh.nodes:
             async with node.client() as client:

@@ -124,7 +124,6 @@ async def test_a_revoked_node_is_out_within_a_second_and_stays_out(tmp_path: Pat
         for _ in range(20):
             assert await seen(a, thief) is None
             await asyncio.sleep(0.1)
-        assert "was revoked" in thief.log.read_text() or "refused the key" in thief.log.read_text()
 
         async def told() -> bool:
             return (
@@ -132,6 +131,7 @@ async def test_a_revoked_node_is_out_within_a_second_and_stays_out(tmp_path: Pat
             )
 
         await until(told, "the revoked node says what it can be, and the remedy", 20)
+        assert "was revoked" in thief.log.read_text() or "refused the key" in thief.log.read_text()
         await collect(b, "token", "readmit-node", thief.id)
         assert "nothing found" in await collect(b, "token", "revoked")
         await mesh.ready()

@@ -1,5 +1,6 @@
 """Records go from system to system over three nodes, and one is killed in the middle. None is lost or doubled."""
 
+import asyncio
 import contextlib
 import itertools
 import signal
@@ -72,7 +73,7 @@ async def test_api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It has a quota, its tokens expire, and now and then it fails."""
     monkeypatch.setenv("COLLECT_SECRET_CLIENT", "secret")
     async with serving() as api, _meshed(tmp_path) as mesh:
-        api.handler = _Shop().answer
+        api.handler = _Shop(mesh).answer
         auth = {
             "type": "oauth2",
             "token_url": api.url("/token"),
@@ -87,13 +88,18 @@ async def test_api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class _Shop:
-    """An API with numbered pages."""
+    """An API with numbered pages. It holds the last page back until a node is killed."""
 
-    def __init__(self) -> None:
+    def __init__(self, mesh: Mesh) -> None:
+        self._mesh = mesh
         self._requests = itertools.count(1)
         self._token = 0
 
     async def answer(self, request: web.Request) -> web.Response:
+        while request.query.get("page") == str(ITEMS // PAGE) and all(
+            node.running for node in self._mesh.nodes
+        ):
+            await asyncio.sleep(0.05)
         number = next(self._requests)
         if request.path == "/token":
             self._token = number

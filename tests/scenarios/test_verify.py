@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.scenarios import flights
-from tests.scenarios.mesh import Mesh, Node, Place, cluster, finished, submit, until
+from tests.scenarios.mesh import PATIENT, Mesh, Node, Place, cluster, finished, set_rate, submit, until
 from tests.scenarios.test_disk import SEED
 
 pytestmark = pytest.mark.processes
@@ -19,8 +19,6 @@ pytestmark = pytest.mark.processes
 LATER = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
 SHORT = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
 ROWS = 1000
-KEEPS_LOG = Place(flags=("--profile", "lan"))
-"""The profile `local` compacts a slot after three quiet seconds. A node then sends the snapshot and reads no log."""
 
 
 async def verify(node: Node, *flags: str) -> tuple[int, list[dict[str, Any]], dict[str, int]]:
@@ -48,10 +46,12 @@ def rows(root: Path) -> None:
 
 
 def flip(path: Path, places: list[int]) -> None:
-    data = bytearray(path.read_bytes())
-    for place in places:
-        data[place] ^= 0xFF
-    path.write_bytes(data)
+    """In place, because a node may append to the file meanwhile."""
+    data = path.read_bytes()
+    with path.open("r+b", buffering=0) as file:
+        for place in places:
+            file.seek(place)
+            file.write(bytes([data[place] ^ 0xFF]))
 
 
 def log_of(node: Node) -> Path:
@@ -78,7 +78,7 @@ async def test_a_sound_mesh_is_said_to_be_sound(tmp_path: Path, region: str) -> 
 async def test_a_busy_mesh_gives_no_false_alarm(tmp_path: Path) -> None:
     flights.lay(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
-        task = (await submit(mesh.nodes[0], flights.spec())).id
+        task = (await submit(mesh.nodes[0], flights.spec(4_000))).id
         done = asyncio.create_task(finished(mesh.nodes[0], task, 200))
         rounds = 0
         while not done.done():
@@ -86,6 +86,8 @@ async def test_a_busy_mesh_gives_no_false_alarm(tmp_path: Path) -> None:
                 await asyncio.gather(*(client.submit(SHORT) for _ in range(50)))
             assert (await verify(mesh.nodes[rounds % 3], "--deep"))[:2] == (0, [])
             rounds += 1
+            if rounds == 1:
+                await set_rate(mesh.nodes[0], task, 40_000)
         assert rounds > 1
         assert (await verify(mesh.nodes[0], "--deep"))[:2] == (0, [])
 
@@ -121,7 +123,8 @@ async def test_damage_in_a_running_log_is_found_and_mended(tmp_path: Path) -> No
 
 
 async def test_a_node_that_finds_damage_when_it_resends_mends_its_log(tmp_path: Path) -> None:
-    async with Mesh(tmp_path, place=lambda _: KEEPS_LOG) as mesh:
+    """The slots must not be compacted: a node then sends the snapshot and reads no log."""
+    async with Mesh(tmp_path, place=lambda _: PATIENT) as mesh:
         broken, other, away = mesh.nodes
         await away.kill()
 

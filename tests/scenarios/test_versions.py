@@ -9,7 +9,7 @@ import pytest
 
 from gossip.versions import PROTOCOL
 from tests.scenarios import flights
-from tests.scenarios.mesh import Mesh, Node, cluster, finished, look, submit, until, written
+from tests.scenarios.mesh import Mesh, Node, cluster, finished, look, set_rate, submit, until, written
 from tests.scenarios.test_disk import SEED
 from tests.scenarios.test_verify import LATER
 from tests.scenarios.versions import again_as, later_version
@@ -60,13 +60,15 @@ async def test_a_mixed_mesh_bears_kills(tmp_path: Path, later: Path) -> None:
         await again_as(rng.choice(mesh.nodes), later, signal.SIGTERM)
         await mesh.ready()
         ids = [(await submit(rng.choice(mesh.nodes), LATER)).id for _ in range(20)]
-        task = (await submit(rng.choice(mesh.nodes), flights.spec(16_000))).id  # outlasts a slow restart
+        task = (await submit(rng.choice(mesh.nodes), flights.spec(16_000))).id
         for share in (0.2, 0.5):
             await written(mesh.nodes[0], task, int(flights.ROWS * share))
             victim = rng.choice(mesh.nodes)
+            await set_rate(mesh.nodes[0], task, 4_000)
             await victim.kill()
             await victim.start()
             await mesh.ready()
+            await set_rate(mesh.nodes[0], task, 16_000)
         for node in mesh.nodes:
             assert (await finished(node, task)).state == "succeeded"
             for ref in ids:

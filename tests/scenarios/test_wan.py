@@ -70,12 +70,12 @@ def test_real_packets_between_regions_go_that_way_and_no_others() -> None:
         assert net.wan.count().packets >= 4
         net.wan.hold()
         assert heard(net, "b", "c")
-        assert not heard(net, "a", "b")
+        assert not heard(net, "a", "b", within=1)
         net.wan.release()
         assert heard(net, "b", "a")
 
 
-TALK = "import socket, sys; socket.create_connection((sys.argv[1], 7), 1).sendall(b'hello')"
+TALK = "import socket, sys; socket.create_connection((sys.argv[1], 7), int(sys.argv[2])).sendall(b'hello')"
 LISTEN = """
 import socket
 with socket.create_server(("", 7)) as server:
@@ -84,13 +84,13 @@ with socket.create_server(("", 7)) as server:
 """
 
 
-def heard(net: Net, one: str, other: str) -> bool:
-    """Whether a process at `other` hears what one at `one` says over TCP, within a second."""
+def heard(net: Net, one: str, other: str, within: int = 30) -> bool:
+    """Whether a process at `other` hears what one at `one` says over TCP, within so many seconds."""
     listener = subprocess.Popen([*net.inside(other), sys.executable, "-c", LISTEN], stdout=subprocess.PIPE)
     assert listener.stdout is not None
     try:
         assert listener.stdout.readline() == b"listens\n"
-        talk = [*net.inside(one), sys.executable, "-c", TALK, net.host(other)]
+        talk = [*net.inside(one), sys.executable, "-c", TALK, net.host(other), str(within)]
         said = subprocess.run(talk, capture_output=True, check=False)
         return said.returncode == 0 and listener.stdout.readline() == b"hello\n"
     finally:

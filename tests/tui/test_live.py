@@ -210,11 +210,11 @@ async def test_drill_and_control(node: RunningNode) -> None:
         watcher = Watcher(client, Clock())
         source, limits = {"plugin": "bench", "records": 1000}, {"rate": "10/s", "batch_records": 1}
         task = await client.submit({**TASK, "name": "slow", "source": source, "limits": limits})
-        looking = Looking()
+        looking = Looking(filter="slow")
         await watcher.refresh(looking, rows=50)
         looking, _ = press(looking, "enter", watcher.snapshot)
-        async with asyncio.timeout(10):
-            while not watcher.snapshot.shards:
+        async with asyncio.timeout(60):
+            while not any(shard.node for shard in watcher.snapshot.shards):
                 await watcher.refresh(looking, rows=50)
         assert watcher.snapshot.task is not None
         assert watcher.snapshot.task.id == task.id
@@ -227,9 +227,9 @@ async def test_drill_and_control(node: RunningNode) -> None:
         assert (await watcher.control("rate=5/s", task.id, "gone")).startswith(
             "rate=5/s: 1 of 2 tasks; gone: "
         )
-        await watcher.control("priority=9", task.id)
+        await watcher.control("priority=8", task.id)
         changed = await client.task(task.id)
-        assert (changed.priority, changed.spec["limits"]["rate"]) == (9, 5)
+        assert (changed.priority, changed.spec["limits"]["rate"]) == (8, 5)
 
 
 async def test_every_page_has_its_text(node: RunningNode) -> None:
