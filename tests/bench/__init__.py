@@ -4,6 +4,7 @@ __main__   `make bench`: prints counts, ratios and rates, and holds the first tw
 counts     calls, syncs, bytes and messages, which are the same on every machine
 ratios     processor time, against a plain loop or another revision
 rates      tasks and records a second of real nodes, a restart, an idle node
+turns      times the event loops of the nodes during the restart
 peers      `make bench-peers`: the same tasks through other task queues; writes table and plot of the page
 queues     the programs for these queues
 """

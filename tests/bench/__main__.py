@@ -1,4 +1,4 @@
-"""Measures this working tree in about seven minutes. Fails if a count or a ratio is above its limit in limits.toml."""
+"""Measures this working tree in about ten minutes. Fails if a count or a ratio is above its limit in limits.toml."""
 
 import argparse
 import asyncio
@@ -21,6 +21,7 @@ LOADS: dict[str, dict[str, Any]] = {
     "1 node": {"nodes": 1, "batch": 500, "requests": 10},
     "3 nodes": {"nodes": 3, "batch": 500, "requests": 10},
     "1 task a POST": {"nodes": 1, "batch": 1, "requests": 200},
+    "1 POST, used slot": {"nodes": 1, "batch": 1, "requests": 200, "slots": 2},
     "32 POSTs, keys": {"nodes": 1, "batch": 1, "requests": 6, "clients": 32},
     "32 POSTs, no keys": {"nodes": 1, "batch": 1, "requests": 10, "clients": 32, "keys": False},
 }
@@ -52,8 +53,10 @@ def compared(against: str) -> Iterator[Figure]:
         whole = ratios.in_turn(ours, ratios.calibration)
         yield _figure("a task over the calibration loop", whole)
         alone = statistics.median(main[1:])
-        for name, part in (("main process", alone), ("workers", whole.ours - alone)):
-            yield _figure(f"the same, {name}", ratios.Ratio(part, whole.other, part / whole.other))
+        for name, share in (("main process", alone), ("workers", 1 - alone)):
+            yield _figure(
+                f"the same, {name}", ratios.Ratio(share * whole.ours, whole.other, share * whole.ratio)
+            )
         if against:
             with ratios.node_of(against) as other:
                 yield _figure("a task over the other revision", ratios.in_turn(ours, other))

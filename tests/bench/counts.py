@@ -7,7 +7,10 @@ same counts as a quiet one. A call is what cProfile sees on the event loop, of P
 import asyncio
 import cProfile
 import http.client
+import itertools
+import math
 import os
+import socket
 import tempfile
 import time
 from collections import Counter
@@ -20,8 +23,10 @@ from typing import Any, NamedTuple
 from node.app import App
 from node.cli.bench_tasks import line
 from node.core.scheduling.state import KEEP_RUNS
+from node.execution import loop
 from node.runtime.driver import CoreDriver
 from plugins.api import Range
+from sharding.slots import SLOTS, group_digest, slot_of
 from state import snapshot
 from state.storage.log import Log
 from tests.node.core.desk import Desk, spec
@@ -51,7 +56,11 @@ async def _mesh(count: int) -> AsyncIterator[list[App]]:
 @contextmanager
 def _clocks_stopped() -> Iterator[None]:
     monotonic, boot = time.monotonic(), time.clock_gettime(time.CLOCK_BOOTTIME)
-    with changed((time, "monotonic", lambda: monotonic), (time, "clock_gettime", lambda _: boot)):
+    with changed(
+        (time, "monotonic", lambda: monotonic),
+        (time, "clock_gettime", lambda _: boot),
+        (loop, "TURN", math.inf),  # the runner holds the real clock
+    ):
         yield
 
 
@@ -70,19 +79,27 @@ def _succeeded(apps: Sequence[App]) -> int:
     return sum(app.core.steward.results.counters.runs["default", "succeeded"] for app in apps)
 
 
+def _keys(slots: int) -> Iterator[str]:
+    """Keys whose tasks lie in the first `slots` slots."""
+    keys = (f"request-{number}" for number in itertools.count())
+    return (key for key in keys if slot_of(group_digest("default", key, 0)) < slots)
+
+
 class _Clients:
     """Connections to the first node. Their requests all arrive in the same turn of the loop, as at a busy node.
 
-    `keys`: whether they send an Idempotency-Key.
+    `keys`: what they send as Idempotency-Key, if anything.
     """
 
-    def __init__(self, apps: Sequence[App], batch: int, count: int, *, keys: bool) -> None:
+    def __init__(self, apps: Sequence[App], batch: int, count: int, *, keys: Iterator[str] | None) -> None:
         self._keys = keys
         self._apps, self._batch, self._loop, self._sent = apps, batch, asyncio.get_running_loop(), 0
         self._path, media = ("/v1/tasks/batch", "x-ndjson") if batch > 1 else ("/v1/tasks", "json")
         token, address = apps[0].api_token.path.read_text().strip(), apps[0].url.removeprefix("http://")
         self._headers = {"Authorization": f"Bearer {token}", "Content-Type": f"application/{media}"}
         self._clients = [http.client.HTTPConnection(address, timeout=PATIENCE) for _ in range(count)]
+        for client in self._clients:
+            client.connect()
 
     def submit(self, rounds: int) -> None:
         """Begin each round when the tasks of the one before have succeeded, and that is on disk."""
@@ -101,8 +118,10 @@ class _Clients:
 
     def _send(self, client: http.client.HTTPConnection) -> None:
         body = b"\n".join(map(line, range(self._sent * self._batch, (self._sent + 1) * self._batch)))
-        key = {"Idempotency-Key": f"request-{self._sent}"} if self._keys else {}
+        key = {"Idempotency-Key": next(self._keys)} if self._keys else {}
+        client.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)  # head and body arrive together
         client.request("POST", self._path, body, self._headers | key)
+        client.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
         self._sent += 1
 
     @contextmanager
@@ -130,9 +149,13 @@ def _calls(profile: cProfile.Profile) -> int:
 
 
 async def of_tasks(
-    *, nodes: int, batch: int, requests: int, clients: int = 1, keys: bool = True
+    *, nodes: int, batch: int, requests: int, clients: int = 1, keys: bool = True, slots: int = SLOTS
 ) -> dict[str, float]:
-    """The sums of all nodes. `batch`: tasks in a request. `requests`: of each client."""
+    """The sums of all nodes. `batch`: tasks in a request. `requests`: of each client.
+
+    `slots`: how many the keys use. The first task of a slot also pays for the steward's claim. With few slots, the
+    claims are made before the count begins, as on a node that has run some thousand tasks.
+    """
     seen, tasks = Counter[str](), batch * requests * clients
     tallies = (
         _tallied(seen, Log, "sync", lambda _: {"syncs": 1}),
@@ -140,7 +163,10 @@ async def of_tasks(
         _tallied(seen, CoreDriver, "send", lambda *_: {"messages": 1}),
     )
     async with _mesh(nodes) as apps:
-        with _clocks_stopped(), closing(_Clients(apps, batch, clients, keys=keys)) as senders:
+        with (
+            _clocks_stopped(),
+            closing(_Clients(apps, batch, clients, keys=_keys(slots) if keys else None)) as senders,
+        ):
             await asyncio.to_thread(senders.submit, WARM * nodes)
             with changed(*tallies), cProfile.Profile() as profile:
                 await asyncio.to_thread(senders.submit, requests)

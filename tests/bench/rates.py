@@ -32,6 +32,8 @@ PATIENCE = 120.0
 SETTLE = 5.0
 """seconds after the start that do not count as idle: nodes meet and compare what they have"""
 LINE = re.compile(r"^(?P<name>\S.*?) {2,}(?P<value>.+)$", re.MULTILINE)
+TURNS = str(Path(__file__).with_name("turns"))
+TURN = re.compile(rb"turn of (\S+) s, (\S+) s of work, until (\S+)\n")
 QUIET = 0.3
 """Cores that other programs may use during a measurement."""
 CONNECTIONS = 4
@@ -166,6 +168,7 @@ async def post_tasks(url: str, tasks: int, clients: int) -> float:
 class Restart(NamedTuple):
     """`memory`: bytes for each pending task, on the node that has grown most. `start`: seconds until the killed node
     answers. `rate`: tasks a second from then on. `late`: the seconds of the slowest answer of any node since the kill.
+    `turn`: the same for a turn of an event loop. `work`: the most processor time of a turn.
     `gave_up`: how often a node has given up its slots since then.
     """
 
@@ -173,12 +176,14 @@ class Restart(NamedTuple):
     start: float
     rate: float
     late: float
+    turn: float
+    work: float
     gave_up: int
 
 
 def restart(tasks: int, count: int = 1) -> Restart:
     """Kill one of `count` nodes with so many pending tasks, start it again, and let the mesh run them all."""
-    with nodes(count, "local") as (urls, processes), ExitStack() as stack:
+    with nodes(count, "local", code=TURNS) as (urls, processes), ExitStack() as stack:
         folder, empty = Path(processes[0].cwd()).parent, [one.memory_info().rss for one in processes]
         asyncio.run(_control(urls, "pause"))
         asyncio.run(_submit(urls, tasks, 500))
@@ -188,13 +193,20 @@ def restart(tasks: int, count: int = 1) -> Restart:
         (folder / "n0.log").unlink()
         killed, before = time.monotonic(), _gave_up(folder)
         waits = [stack.enter_context(_probed(url)) for url in urls[1:]]
-        again, urls[0] = _start(folder, "n0", "local", ())
+        again, urls[0] = _start(folder, "n0", "local", (), TURNS)
         stack.callback(_end, [again])
         started = time.monotonic()
         waits.append(stack.enter_context(_probed(urls[0])))
         asyncio.run(_work_off(urls, tasks))
         rate = tasks / (time.monotonic() - started)
-        return Restart(memory, started - killed, rate, max(map(max, waits)), _gave_up(folder) - before)
+        late, (turn, work) = max(map(max, waits)), _longest_turn(folder, killed)
+        return Restart(memory, started - killed, rate, late, turn, work, _gave_up(folder) - before)
+
+
+def _longest_turn(folder: Path, since: float) -> tuple[float, float]:
+    turns = [turn for log in folder.glob("*.log") for turn in TURN.findall(log.read_bytes())]
+    recent = [(0.0, 0.0), *((float(took), float(work)) for took, work, end in turns if float(end) > since)]
+    return max(took for took, _ in recent), max(work for _, work in recent)
 
 
 def _gave_up(folder: Path) -> int:
@@ -222,7 +234,7 @@ async def _work_off(urls: Sequence[str], tasks: int) -> None:
 
 @contextmanager
 def _probed(url: str) -> Iterator[list[float]]:
-    """The waits for the simplest answer of a node. A long turn of its event loop shows as a long wait."""
+    """The waits for the simplest answer of a node. An answer takes several turns of its event loop."""
     waits, over = [0.0], threading.Event()
 
     def probe() -> None:
@@ -260,6 +272,7 @@ def _of_restart(count: int) -> str:
     found = restart(1_000_000, count)
     return (
         f"{found.memory:.0f} bytes a task; back after {found.start:.1f} s; {found.rate:,.0f} tasks/s; "
+        f"longest turn {found.turn * 1000:.0f} ms, in processor time {found.work * 1000:.0f} ms; "
         f"slowest answer {found.late * 1000:.0f} ms; slots given up {found.gave_up} times"
     )
 

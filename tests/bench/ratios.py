@@ -64,7 +64,7 @@ def calibration() -> float:
 def node_of(revision: str = "", main: list[float] | None = None) -> Iterator[Measure]:
     """Small tasks on a real node, with all its threads and workers. Without a revision: of this working tree.
 
-    `main`: gets the seconds of the main process alone, for each round.
+    `main`: gets the share of the main process, for each round.
     """
     with tempfile.TemporaryDirectory(prefix="bench-") as code:
         if revision:
@@ -75,9 +75,10 @@ def node_of(revision: str = "", main: list[float] | None = None) -> Iterator[Mea
             def measure() -> float:
                 before, alone = cpu(process), sum(process.cpu_times()[:2])
                 asyncio.run(run_tasks(urls, TASKS))
+                whole = cpu(process) - before
                 if main is not None:
-                    main.append((sum(process.cpu_times()[:2]) - alone) / TASKS)
-                return (cpu(process) - before) / TASKS
+                    main.append((sum(process.cpu_times()[:2]) - alone) / whole)
+                return whole / TASKS
 
             yield measure
 

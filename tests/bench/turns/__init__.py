@@ -1,0 +1,1 @@
+"""A node with this folder in its PYTHONPATH times the turns of its event loop."""
