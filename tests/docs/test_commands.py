@@ -54,6 +54,7 @@ BEFORE = {
     "alert test": ["config set alerts.receivers.ops '{url = \"https://chat.example.org\"}'"],
     "alert normal": ["submit unusual.toml --wait"],
     "move orders": ["submit moving.toml --wait"],
+    "delete old-orders": ["restore vault --identity backup.key --task orders --prefix old-"],
     "top": ["submit weather.toml"],
 }
 """What has to happen first."""
