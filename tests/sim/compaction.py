@@ -30,7 +30,8 @@ class SimArchive:
         self._rows: dict[tuple[int, str], Row] = dict(self._content.rows)
         self._bases: dict[int, bytes] = {}
         self._staged: set[tuple[int, str]] = set()
-        self.counts: dict[int, Counter[tuple[str, str]]] = {}
+        self.counts: dict[int, Counter[tuple[str, str]]] = {slot: Counter() for slot, _ in self._rows}
+        """Lists look here for the slots that have rows."""
 
     @property
     def staged(self) -> bool:
@@ -38,6 +39,7 @@ class SimArchive:
 
     def stage(self, slot: int, row: Row) -> None:
         self._rows[slot, row.batch] = row
+        self.counts.setdefault(slot, Counter())
         self._staged.add((slot, row.batch))
 
     def stage_base(self, slot: int, data: bytes) -> None:
