@@ -8,8 +8,9 @@ target, the network and the load of this node. So it is measured again and again
     climb   a higher limit in each round, until there is a queue
     hold    some rounds at what the target serves
 
-Several very late answers in a row begin a drain at once. If they all come together and the next answer is on time, a
-node has stalled, and the round only begins anew. Many errors lower the limit, and the climb goes on later.
+Several very late answers in a row cause a restart at once: a drain in which the old base no longer counts. If they all
+come together and the next answer is on time, a node has stalled, and the round only begins anew. Many errors lower the
+limit, and the climb goes on later.
 `make bench-concurrency` gave the constants.
 """
 
@@ -77,7 +78,7 @@ class AdaptiveLimit:
 
     def __init__(self) -> None:
         self.round, self.value = 0, 1
-        self._phase: Literal["drain", "climb", "hold"] = "drain"
+        self._phase: Literal["restart", "drain", "climb", "hold"] = "restart"
         self._base, self._seen = Latencies(), Latencies()
         self._step = MOST_STEP
         self._errors = self._late = self._wait = 0
@@ -90,7 +91,7 @@ class AdaptiveLimit:
     @property
     def allowed(self) -> int:
         """After a late answer its permit stays unused until the next answer tells more."""
-        return max(1, self.value - self._late) if self._phase != "drain" else self.value
+        return max(1, self.value - self._late) if self._phase != "restart" else self.value
 
     def observe(self, seconds: float, *, overloaded: bool, began: int, most: int, now: float) -> None:
         """Count an answer. `began`: its round. `most`: what the limit may grow to."""
@@ -100,17 +101,17 @@ class AdaptiveLimit:
             if self._errors >= max(TOO_MANY, ERROR_SHARE * self._seen.count):
                 self._back_off()
             return
-        if self._phase != "drain" or (self._late and began != self.round):
+        if self._phase != "restart" or (self._late and began != self.round):
             self._watch(seconds, now)
         if began == self.round:
             self._seen.add(max(seconds, 1e-6))
-            if self._seen.enough(self.value) and (self._phase == "drain" or not self._late):
+            if self._seen.enough(self.value) and (self._phase == "restart" or not self._late):
                 self._end_round(most)
 
     def _watch(self, seconds: float, now: float) -> None:
         """A queue that has formed suddenly shows its whole length only with its last answer."""
         if seconds <= self._base.late * self._slack:
-            if self._late >= TOO_MANY and self._phase != "drain":
+            if self._late >= TOO_MANY and self._phase != "restart":
                 self._stalled = True
                 self._begin(self.value)
             self._late = 0
@@ -120,8 +121,8 @@ class AdaptiveLimit:
         self._late += 1
         if self._late >= TOO_MANY and (self._stalled or now - self._late_since > self._base.mean / 2):
             served = int(self._before_late * self._base.mean / seconds)
-            if self._phase != "drain" or max(1, served) < self.value:
-                self._phase, self._step = "drain", MOST_STEP
+            if self._phase != "restart" or max(1, served) < self.value:
+                self._phase, self._step = "restart", MOST_STEP
                 self._begin(served)
 
     def _back_off(self) -> None:
@@ -130,7 +131,7 @@ class AdaptiveLimit:
         self._begin(int(self.value * (1 + self._step)))
 
     def _end_round(self, most: int) -> None:
-        if self._phase == "drain":
+        if self._phase in ("restart", "drain"):
             self._phase, self._base, self._late, self._wait = "climb", self._seen, 0, 0
         self._stalled = False
         self._measure_jitter()

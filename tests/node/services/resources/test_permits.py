@@ -1,6 +1,7 @@
 """Tasks with one `rate_key` share its permits. `make bench-concurrency` measures the adaptive limit."""
 
 import asyncio
+import copy
 import math
 import random
 import weakref
@@ -62,10 +63,12 @@ def test_rare_errors_are_no_overload() -> None:
 def test_a_sudden_queue_lowers_the_limit_before_the_round_ends() -> None:
     limit = AdaptiveLimit()
     settled(limit, lambda n: 0.1 * max(1, n / 20))
-    began = limit.round
-    for place in range(1, limit.value + 1):
-        limit.observe(0.1 * place, overloaded=False, began=began, most=64, now=0.1 * place)
-    assert limit.allowed == limit.value == 1
+    for moment in range(1000):  # more than a whole cycle of drain, climb and hold
+        limit.observe(0.1 * max(1, limit.value / 20), overloaded=False, began=limit.round, most=64, now=0)
+        hit = copy.deepcopy(limit)
+        for place in range(1, limit.value + 1):
+            hit.observe(0.1 * place, overloaded=False, began=limit.round, most=64, now=0.1 * place)
+        assert hit.allowed == hit.value == 1, moment
 
 
 def test_one_stall_keeps_the_limit_but_repeated_bursts_lower_it() -> None:
