@@ -1,5 +1,6 @@
 """The tasks on which their steward still has to act: requests, schedule and current run of each."""
 
+import contextlib
 import datetime as dt
 import functools
 import heapq
@@ -225,15 +226,21 @@ class LiveTask:
         return [*asked, *begun, *(r for r in instants if r.run not in {b.run for b in begun})]
 
     def _name_of(self, ms: int) -> str:
-        """The id of the run for this instant. Run ids sort by age. So if a clock was ahead, and a run has a later
-        instant in its id, the id begins with that instant.
+        """The id of the run for this instant. Run ids sort by age, and summaries rely on that.
+
+        If a clock was ahead, a run has a later instant in its id. The new id then begins with that instant, or with
+        the second after it.
         """
         name, last = instant_name(ms), max(self.facts.runs, default="")
-        return (
-            name
-            if name > last or name in self.facts.runs
-            else f"{last[: len(name)]}-{self.desired.revision:06d}-timed-{name}"
-        )
+        if name > last or name in self.facts.runs:
+            return name
+        if known := [run for run in self.facts.runs if run.endswith(f"-timed-{name}")]:
+            return max(known)
+        instant, rest = last[: len(name)], f"-{self.desired.revision:06d}-timed-{name}"
+        if instant + rest < last:
+            with contextlib.suppress(ValueError):  # an imported run may have any id
+                instant = instant_name(int(dt.datetime.fromisoformat(instant).timestamp() + 1) * 1000)
+        return instant + rest
 
     def next_request(self) -> Request | None:
         """The next run to start or take over. A cancelled run counts while it is running according to the ledger."""

@@ -161,6 +161,18 @@ def test_a_schedule_goes_on_when_a_clock_that_was_ahead_is_right_again(desk: Des
     assert sorted(set(runs)) == runs  # for sinks, the later id is the later run
 
 
+def test_run_ids_sort_by_age_when_the_clock_goes_back_twice(desk: Desk) -> None:
+    """Seed 93 of `make sim`: a run with a smaller id counted as pruned, and its notes were lost."""
+    desk.submit(spec("many", name="n", **EVERY), name="n")
+    runs = []
+    for seconds in (7200, 3600, 0):
+        desk.ahead = seconds
+        new = until_plan(desk, 180)
+        assert len(new) in (3, 4)
+        runs += new
+    assert sorted(set(runs)) == runs
+
+
 def test_clocks_that_differ_a_little_start_no_run(desk: Desk) -> None:
     """The schedule was changed through a node whose clock is ahead of that of the steward."""
     (task,) = desk.submit(spec("many", name="n", schedule="0 0 1 1 *"), name="n")
