@@ -8,6 +8,7 @@ has seen. So the runs from the other side of a partition stay until a later summ
 a summary, both count until a later one replaces them. The order in which facts arrive does not matter.
 """
 
+import re
 from collections.abc import Iterable
 
 from state.entries import RunFacts, TaskFacts
@@ -21,6 +22,12 @@ EVERY_WRITER = "*"
 def by_schedule(run: str) -> bool:
     """Whether the schedule has started the run with this id. Otherwise a user has."""
     return "-" not in run or "-timed-" in run
+
+
+def revision_of(run: str) -> int | None:
+    """The revision of the wish that has started the run with this id. None if the id names no wish."""
+    found = None if by_schedule(run) else re.search(r"Z-([0-9]{6,19})-", run)
+    return int(found[1]) if found else None
 
 
 def is_past(summaries: Iterable[Summary], run: str) -> bool:

@@ -97,6 +97,7 @@ class Steward:
                     self._dirty_slots.add(slot)
                 elif kind == "o":
                     self._fresh.add((slot, batch))
+                    self._touched.update(live for live in self.table.tasks.of_slot(slot) if live[1] == batch)
                 else:
                     self._touched.add((slot, batch, int(rest.split("|")[1])))
 

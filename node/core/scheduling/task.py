@@ -23,7 +23,7 @@ from state import merge
 from state.entries import Batch, TaskFacts
 from state.facts import FIRST_RUN
 from state.merge import Desired, Request
-from state.summaries import is_past
+from state.summaries import is_past, revision_of
 
 MAX_CATCH_UP = 1000
 """How many missed instants `catch_up = "all"` makes up for at most."""
@@ -222,8 +222,20 @@ class LiveTask:
             if name not in names
             and (fact := merge.run_fact(facts.facts)) is not None
             and fact.state == "running"
+            and not self._awaits_request(name)
         ]
         return [*asked, *begun, *(r for r in instants if r.run not in {b.run for b in begun})]
+
+    def _awaits_request(self, run: str) -> bool:
+        """Whether a run that was begun elsewhere waits until this node hears of the user's request for it.
+
+        The two have different authors, so they arrive in any order. If the request was lost with its disks, then a
+        cancel or a later run ends the run. A scheduled task does not wait, or its next run would go first.
+        """
+        revision = revision_of(run)
+        if revision is None or self.scheduled:
+            return False
+        return revision > self.desired.cancelled_at and run == max(self.facts.runs)
 
     def _name_of(self, ms: int) -> str:
         """The id of the run for this instant. Run ids sort by age, and summaries rely on that.

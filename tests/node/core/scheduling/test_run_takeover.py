@@ -9,13 +9,18 @@ import msgspec
 import pytest
 
 from gossip.member import State
+from node.core.protocol.jobs import Counts
+from node.core.protocol.messages import Envelopes
+from node.core.scheduling.queue import BulkGroup
 from node.core.task_view import TaskReader
+from node.core.user_facts import run_name
 from sharding.ids import parse
-from state.facts import FIRST_RUN, Ended, Finished, Totals, key_of
+from state.facts import FIRST_RUN, Ended, Fact, Finished, RunFact, Totals, key_of
 from tests.node.core.desk import WALL, Desk, member, run_all, settle, spec
 from tests.node.core.scheduling.test_pause import NAMES, TTL, Mesh
 from tests.node.core.scheduling.test_takeover import mesh, steward_of
 
+OTHER = Desk("z").core.writer
 RANGE = {"mode": "range", "range": {"field": "day", "from": 0, "to": 30}}
 SINCE = {"mode": "incremental", "incremental": {"field": "id", "start": 0}}
 
@@ -171,3 +176,56 @@ def test_a_published_run_does_not_count_the_shards_of_another_plan() -> None:
     desk.flush()
     (run,) = TaskReader(desk.core, at, WALL).runs()
     assert run.records.written == 3
+
+
+def hears(desk: Desk, task: str, key: str, fact: Fact) -> None:
+    """A fact of the earlier steward `OTHER` arrives."""
+    at = parse(task)
+    assert at is not None
+    other = Desk("z")
+    other.join()
+    other.core.replicator.write(at.slot, [(at.batch, key, fact)], other.now)
+    other.flush()
+    desk.core.receive(other.name, Envelopes(list(other.log.values())), desk.now, desk.wall)
+    desk.flush()
+
+
+def test_a_live_task_that_another_steward_ended_in_bulk_is_stopped() -> None:
+    (desk,) = mesh("a")
+    (task,) = desk.submit(spec())
+    job = desk.one("solo")
+    desk.end(job, "progress")
+    at = desk.reader(task).id
+    group = BulkGroup(at.slot, at.batch, "t", 5, [0])
+    group.settle(group.take(1, desk.name, 0.0), Counts(1, 1))
+    outcomes = group.take_outcomes(WALL)
+    assert outcomes is not None
+    hears(desk, task, key_of("o", at.batch, OTHER, 1), outcomes)
+    assert desk.state(task) == "succeeded"
+    assert desk.stops == [(job.key, False)]
+    assert not desk.core.steward.table.tasks
+
+
+@pytest.mark.parametrize("cancelled_before", [False, True])
+@pytest.mark.parametrize(
+    ("then", "end"), [("request", "succeeded"), ("cancel", "cancelled"), ("later run", "cancelled")]
+)
+def test_a_run_that_is_known_before_its_request_waits(then: str, end: str, *, cancelled_before: bool) -> None:
+    (desk,) = mesh("a")
+    (task,) = desk.submit(spec())
+    desk.end(desk.one("solo"))
+    if cancelled_before:
+        desk.wish(task, "cancel")
+    run, later = (run_name("run", "t", "", now_ms=WALL, revision=n + cancelled_before) for n in (1, 2))
+    begun = RunFact(token=(0, "z", 1), state="running", scheduled_ms=WALL, started_ms=WALL)
+    hears(desk, task, key_of("r", desk.reader(task).id.batch, 0, run, OTHER), begun)
+    desk.step(5)
+    assert desk.state(task, run) == "running"
+    assert not desk.jobs
+    if then == "cancel":
+        desk.wish(task, "cancel")
+    else:
+        desk.wish(task, "run", run=run if then == "request" else later)
+        desk.end(desk.one("solo"))
+    desk.step()
+    assert desk.state(task, run) == end
