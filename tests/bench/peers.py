@@ -47,7 +47,8 @@ def _redis(folder: Path) -> AbstractContextManager[str]:
 
 
 PEERS: dict[str, tuple[str, Server, str]] = {
-    "NATS JetStream and a worker": ("with_nats", _nats, "written, not synced"),
+    "NATS JetStream, the client does not wait": ("with_nats", _nats, "written, not synced"),
+    "NATS JetStream, 4 clients wait for each answer": ("with_nats 4", _nats, "written, not synced"),
     "dramatiq and Redis": ("with_dramatiq", _redis, "written, synced each second"),
     "taskiq and Redis": ("with_taskiq", _redis, "written, synced each second"),
 }
@@ -56,7 +57,7 @@ PEERS: dict[str, tuple[str, Server, str]] = {
 def of_peer(python: str, module: str, server: Server) -> float:
     with tempfile.TemporaryDirectory(prefix="bench-") as folder, server(Path(folder)) as url:
         command, environment = (
-            [python, "-m", f"tests.bench.queues.{module}"],
+            [python, "-m", *f"tests.bench.queues.{module}".split()],
             {**os.environ, "QUEUE_URL": url},
         )
         return float(subprocess.check_output(command, env=environment))

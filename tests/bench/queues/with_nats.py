@@ -1,9 +1,14 @@
-"""NATS JetStream: a work queue in files. The worker fetches 500 tasks at once and acknowledges each."""
+"""NATS JetStream: a work queue in files. The worker fetches 500 tasks at once and acknowledges each.
+
+With a number as the argument, so many clients each wait for the answer to a task before they send the next.
+"""
 
 import asyncio
 import contextlib
+import itertools
 import json
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 import nats
@@ -27,13 +32,21 @@ async def work() -> None:
                 await message.ack()
 
 
-async def run(tasks: int) -> None:
-    body = json.dumps({"payload": PAYLOAD}).encode()
+async def _one_by_one(stream: Any, bodies: Iterator[bytes]) -> None:
+    for body in bodies:
+        await stream.publish("tasks", body)
+
+
+async def run(tasks: int, clients: int = 0) -> None:
+    bodies = itertools.repeat(json.dumps({"payload": PAYLOAD}).encode(), tasks)
     async with await nats.connect(URL) as connection:
         stream = await _stream(connection)
-        for _ in range(tasks):
-            await stream.publish_async("tasks", body)
-        await stream.publish_async_completed()
+        if clients:
+            await asyncio.gather(*(_one_by_one(stream, bodies) for _ in range(clients)))
+        else:
+            for body in bodies:
+                await stream.publish_async("tasks", body)
+            await stream.publish_async_completed()
         while (await stream.stream_info("tasks")).state.messages:
             await asyncio.sleep(0.05)
 
@@ -42,4 +55,8 @@ if __name__ == "__main__":
     if sys.argv[1:] == ["work"]:
         uvloop.run(work())
     else:
-        measure(["-m", "tests.bench.queues.with_nats", "work"], lambda tasks: uvloop.run(run(tasks)), 50_000)
+        measure(
+            ["-m", "tests.bench.queues.with_nats", "work"],
+            lambda tasks: uvloop.run(run(tasks, *map(int, sys.argv[1:]))),
+            50_000,
+        )
