@@ -74,6 +74,7 @@ class Ledger:
         them.
         """
         self._index = Index()
+        self.batches = self._index.batches
         self._chains: dict[Writer, bytes] = {}
         self._segments: dict[SegmentId, _Segment] = {}
         self._open: dict[Writer, SegmentId] = {}
@@ -90,10 +91,6 @@ class Ledger:
         self._parts: dict[str, list[bytes]] = {}
         self._checked: dict[str, int] = {}
         """Key of a part with several specs -> hash of the value that was checked. A faulty node may overwrite it."""
-
-    @property
-    def batches(self) -> dict[str, Batch]:
-        return self._index.batches
 
     def write(
         self, author: Writer, facts: Iterable[tuple[str | None, str, model.Fact]]

@@ -45,6 +45,22 @@ class Checked(msgspec.Struct, frozen=True):
     spec: TaskSpec
 
 
+class Precedent(msgspec.Struct, frozen=True):
+    """A task that passed. Of a task with the same shape, only the options of the source need a check."""
+
+    shape: Shape
+    spec: TaskSpec
+
+    def check(self, text: bytes) -> Checked | None:
+        """None if this JSON text needs the full check. Paths, programs and secrets always do."""
+        if (found := self.shape.source_of(text)) is None:
+            return None
+        spec = msgspec.structs.replace(self.spec, source=found[0])
+        data = _ENCODER.encode(spec)
+        names_more = b'"secret"' in data or "path" in spec.source or "program" in spec.source
+        return None if names_more or len(data) > MAX_BYTES else Checked(data, spec.tenant, spec.name, spec)
+
+
 class SpecChecker:
     """Checks tasks against the installed plugins and the current state of the mesh. Create one per request.
 
@@ -61,7 +77,7 @@ class SpecChecker:
         own: str | None = None,
     ) -> None:
         self._plugins = PluginChecker(registry, context)
-        self._before: tuple[Shape, TaskSpec] | None = None
+        self._before: Precedent | None = None
         self._tenants, self._own = tenants, own
         self._isolated: dict[str, PluginChecker] = {}
 
@@ -82,26 +98,39 @@ class SpecChecker:
                 message = f"your token is for the tenant {self._own!r}"
                 problems.add("/tenant", message, value=spec.tenant, remedy="leave out tenant")
             spec.tenant = self._own
-        spec.isolated = self._own is not None or (spec.tenant != DEFAULT and spec.tenant in self._tenants)
+        spec.isolated = self._isolates(spec.tenant)
+
+    def _isolates(self, tenant: str) -> bool:
+        return self._own is not None or (tenant != DEFAULT and tenant in self._tenants)
 
     def check_line(self, line: bytes) -> Checked:
-        """Check a task given as JSON text. Raises InvalidSpec.
-
-        If it has the shape of the line before, only the options of its source are checked. Paths, programs and
-        secrets always need the full check.
-        """
-        if self._before is not None and (found := self._before[0].source_of(line)) is not None:
-            spec = msgspec.structs.replace(self._before[1], source=found[0])
-            data = _ENCODER.encode(spec)
-            names_more = b'"secret"' in data or "path" in spec.source or "program" in spec.source
-            if len(data) <= MAX_BYTES and not names_more:
-                return Checked(data, spec.tenant, spec.name, spec)
+        """Check a task given as JSON text. The line before is its `Precedent`. Raises InvalidSpec."""
+        if self._before is not None and (checked := self._before.check(line)) is not None:
+            return checked
         checked = self._check_text(line)
-        collector = self._plugins.registry.collector(checked.spec.source["plugin"])
-        shared = checked.name is None and not hasattr(collector, "paths") and b'"secret"' not in checked.data
-        shared = shared and b'"program"' not in checked.data
-        self._before = (Shape(line, collector), checked.spec) if shared else None
+        self._before = self._precedent(line, checked)
         return checked
+
+    def lasting_precedent(self, text: bytes, checked: Checked) -> Precedent | None:
+        """A precedent for later requests. None if the check depended on the state of the mesh, or on the time."""
+        if self._plugins.has_context or checked.spec.schedule is not None:
+            return None
+        return self._precedent(text, checked)
+
+    def check_like(self, precedent: Precedent, text: bytes) -> Checked | None:
+        """Check a task by a lasting precedent. None: it needs the full check, as all tasks of isolated tenants do."""
+        return None if self._isolates(precedent.spec.tenant) else precedent.check(text)
+
+    def _precedent(self, text: bytes, checked: Checked) -> Precedent | None:
+        collector = self._plugins.registry.collector(checked.spec.source["plugin"])
+        names_more = (
+            hasattr(collector, "paths") or b'"secret"' in checked.data or b'"program"' in checked.data
+        )
+        return (
+            None
+            if checked.name is not None or names_more
+            else Precedent(Shape(text, collector), checked.spec)
+        )
 
     def _check_text(self, line: bytes) -> Checked:
         try:

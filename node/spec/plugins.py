@@ -58,6 +58,11 @@ class PluginChecker:
             self._context = self._context()
         return self._context
 
+    @property
+    def has_context(self) -> bool:
+        """False as long as no check has asked for the context."""
+        return isinstance(self._context, SpecContext)
+
     def check(
         self, role: str, table: Any, pointer: str, problems: Problems, *, placed: bool
     ) -> type[Any] | None:
@@ -142,7 +147,8 @@ class PluginChecker:
     ) -> None:
         if not any(isinstance(value, dict | list) for value in given.values()):
             return  # secrets are tables, so there are none
-        used = secrets(plugin.Options, given)
+        if not (used := secrets(plugin.Options, given)):
+            return
         tenant = self.context.tenant
         for name in used:
             if tenant and name not in self.context.secrets and not owns_secret(tenant, name):

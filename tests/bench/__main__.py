@@ -23,6 +23,7 @@ LOADS: dict[str, dict[str, Any]] = {
     "1 task a POST": {"nodes": 1, "batch": 1, "requests": 200},
     "1 POST, used slot": {"nodes": 1, "batch": 1, "requests": 200, "slots": 2},
     "32 POSTs, keys": {"nodes": 1, "batch": 1, "requests": 6, "clients": 32},
+    "4 POSTs, no keys": {"nodes": 1, "batch": 1, "requests": 50, "clients": 4, "keys": False},
     "32 POSTs, no keys": {"nodes": 1, "batch": 1, "requests": 10, "clients": 32, "keys": False},
 }
 

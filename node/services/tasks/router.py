@@ -42,7 +42,7 @@ from node.services.tasks.read import TaskReads, why
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.submit import Submits
 from node.services.tasks.write import TaskWrites
-from node.spec.check import Checked, SpecChecker
+from node.spec.check import Checked, Precedent, SpecChecker
 from node.spec.effective import remember
 from sharding.ids import TaskId, parse
 from sharding.slots import region_of, shown
@@ -95,6 +95,8 @@ class TaskRouter:
         self._reads = TaskReads(host.core, host.driver.compactor)
         self._writes = TaskWrites(host.driver, host.health.check_intake)
         self._groups = GroupCommit(self._write_group)
+        self.precedent: Precedent | None = None
+        """From an earlier submit, because clients tend to send like tasks in a row."""
 
     def operations(self) -> Mapping[str, Operation]:
         """What other nodes may ask of this node."""

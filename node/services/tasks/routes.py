@@ -70,6 +70,7 @@ from node.services.tasks.failures import FailureReport
 from node.services.tasks.order import ORDERS, VALUES
 from node.services.tasks.plan import SubmitPlans
 from node.services.tasks.router import Query, TaskRouter
+from node.spec.check import Checked
 from node.spec.model import Section
 from node.spec.problems import InvalidSpec
 
@@ -79,10 +80,9 @@ async def create(request: web.Request) -> web.Response:
     task for each, all of which are created, or none.
     """
     check_parameters(request, "durability", "force")
-    key, value = given_key(request), decode_task(request, await read_body(request))
-    with refused_if_invalid():
-        specs = part(request, TaskRouter).checker(own_tenant(request)).check_file(value)
-    submitted = await part(request, TaskRouter).submit(
+    router, key = part(request, TaskRouter), given_key(request)
+    specs, has_sinks = _checked(request, router, await read_body(request))
+    submitted = await router.submit(
         specs,
         key=key,
         durability=parameter_int(request, "durability", low=1, high=2),
@@ -90,10 +90,23 @@ async def create(request: web.Request) -> web.Response:
     )
     status, headers = 201 if submitted.created else 200, {"Idempotency-Key": submitted.key}
     headers["X-Collect-Durability"] = str(submitted.durability)
-    if "sinks" in value:
+    if has_sinks:
         return json_answer(submitted.tasks, status=status, headers=headers)
     (task,) = submitted.tasks
     return task_answer(task, status=status, headers={**headers, "Location": f"/v1/tasks/{task.id}"})
+
+
+def _checked(request: web.Request, router: TaskRouter, body: bytes) -> tuple[list[Checked], bool]:
+    """The tasks of a submit, and whether it has `sinks`."""
+    checker, is_json = router.checker(own_tenant(request)), request.content_type != TOML
+    if is_json and router.precedent and (checked := checker.check_like(router.precedent, body)):
+        return [checked], False
+    value = decode_task(request, body)
+    with refused_if_invalid():
+        specs = checker.check_file(value)
+    if is_json:
+        router.precedent = checker.lasting_precedent(body, specs[0]) or router.precedent
+    return specs, "sinks" in value
 
 
 async def plan(request: web.Request) -> web.Response:
