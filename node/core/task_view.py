@@ -88,6 +88,11 @@ class TaskReader:
             by = f" by {self.desired.paused_by}" if self.desired.paused_by else ""
             more = f"; shards still committing: {stopping}" if stopping else ""
             return "paused", f"paused{by}{more}"
+        if request is not None and self.work.awaits_wish(request):
+            return (
+                "running",
+                "waits for the request for this run from another node; cancel it if that node is lost",
+            )
         if started:
             return "running", waiting_reason(self.core, self.work) or self._running_reason()
         if request is not None and request.kind != "schedule":

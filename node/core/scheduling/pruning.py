@@ -51,7 +51,8 @@ def _removable(work: LiveTask, names: Iterable[str]) -> list[str]:
     for name, run in sorted(work.facts.runs.items(), reverse=True):
         if (fact := merge.run_fact(run.facts)) is None:
             continue
-        if fact.state not in merge.TERMINAL or fact.generation > work.effective.generation:
+        ended = fact.state in merge.TERMINAL or work.ended_in_bulk(name)
+        if not ended or fact.generation > work.effective.generation:
             needed.add(name)
         if fact.ranges and (name in needed or name not in old):  # both cover the same parts
             needed.add(fact.origin)
@@ -96,7 +97,7 @@ def _counted(old: TaskFacts) -> Summary:
     states, totals, due_ms = Counter(base.states), base.totals, base.due_ms
     requested = _largest(one.requested for one in old.summaries)
     for name, run in old.runs.items():
-        if (fact := merge.run_fact(run.facts)) is None or is_past([base], name):
+        if (fact := merge.run_fact(run.facts)) is None or fact.state == "running" or is_past([base], name):
             continue
         states[fact.state] += 1
         due_ms = max(due_ms, fact.scheduled_ms)

@@ -109,8 +109,9 @@ class SchedulerState:
         if (work.id.slot, work.id.batch) in self.unsaved or work.run is not None or work.ending:
             return None
         request = work.next_request() if self.may_run(work) else None
-        paused = request is not None and work.desired.paused and not work.cancelled(request)
-        return None if paused else request
+        if request is None or work.awaits_wish(request):
+            return None
+        return None if work.desired.paused and not work.cancelled(request) else request
 
     def may_run(self, work: LiveTask) -> bool:
         """Whether the task may run in this region.

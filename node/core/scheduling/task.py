@@ -23,7 +23,7 @@ from state import merge
 from state.entries import Batch, TaskFacts
 from state.facts import FIRST_RUN
 from state.merge import Desired, Request
-from state.summaries import is_past, revision_of
+from state.summaries import by_schedule, is_past, revision_of
 
 MAX_CATCH_UP = 1000
 """How many missed instants `catch_up = "all"` makes up for at most."""
@@ -193,8 +193,12 @@ class LiveTask:
         """Whether the end of a run is not in the ledger yet. The next flush writes it."""
         return not all(map(self._recorded, self.over))
 
+    def ended_in_bulk(self, run: str) -> bool:
+        """Such a run is over, even if the fact of another steward still says that it is running."""
+        return run == FIRST_RUN and self.id.place in self.entry.done
+
     def _recorded(self, run: str) -> bool:
-        if run == FIRST_RUN and self.id.place in self.entry.done:
+        if self.ended_in_bulk(run):
             return True
         return self._state(run) in merge.TERMINAL or is_past(self.facts.summaries, run)
 
@@ -222,20 +226,26 @@ class LiveTask:
             if name not in names
             and (fact := merge.run_fact(facts.facts)) is not None
             and fact.state == "running"
-            and not self._awaits_request(name)
         ]
-        return [*asked, *begun, *(r for r in instants if r.run not in {b.run for b in begun})]
+        known = [*asked, *begun]
+        if begun and not all(by_schedule(request.run) for request in begun):
+            known.sort(
+                key=lambda request: request.run
+            )  # a run without a request ends before later runs start
+        return [*known, *(r for r in instants if r.run not in {b.run for b in begun})]
 
-    def _awaits_request(self, run: str) -> bool:
-        """Whether a run that was begun elsewhere waits until this node hears of the user's request for it.
+    def awaits_wish(self, request: Request) -> bool:
+        """Whether a run that was begun elsewhere waits until this node hears of the user's wish for it.
 
-        The two have different authors, so they arrive in any order. If the request was lost with its disks, then a
-        cancel or a later run ends the run. A scheduled task does not wait, or its next run would go first.
+        The two have different authors, so they arrive in any order. If the wish was lost with its disks, then a cancel
+        or a later run ends the run. A scheduled task does not wait, because that would hold up its schedule.
         """
-        revision = revision_of(run)
-        if revision is None or self.scheduled:
+        if request.kind != "schedule" or self.scheduled or (revision := revision_of(request.run)) is None:
             return False
-        return revision > self.desired.cancelled_at and run == max(self.facts.runs)
+        return revision > self.desired.cancelled_at and not any(
+            wish.at_ms > request.at_ms if wish.kind in ("cancel", "delete") else wish.run >= request.run
+            for wish in self.facts.wishes
+        )
 
     def _name_of(self, ms: int) -> str:
         """The id of the run for this instant. Run ids sort by age, and summaries rely on that.

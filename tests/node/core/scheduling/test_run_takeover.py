@@ -204,28 +204,60 @@ def test_a_live_task_that_another_steward_ended_in_bulk_is_stopped() -> None:
     assert desk.state(task) == "succeeded"
     assert desk.stops == [(job.key, False)]
     assert not desk.core.steward.table.tasks
+    desk.core.table.keep_runs = 4
+    for number in range(1, 13):
+        desk.wish(task, "run", run=run_name("run", "t", str(number), now_ms=WALL, revision=number))
+        desk.end(desk.started[-1], written=1)
+    facts = desk.reader(task).facts
+    assert len(facts.runs) <= 5, "the first run, which has no end of its own, holds up the pruning"
+    assert [list(summary.states) for summary in facts.summaries] == [["succeeded"]]
 
 
-@pytest.mark.parametrize("cancelled_before", [False, True])
-@pytest.mark.parametrize(
-    ("then", "end"), [("request", "succeeded"), ("cancel", "cancelled"), ("later run", "cancelled")]
-)
-def test_a_run_that_is_known_before_its_request_waits(then: str, end: str, *, cancelled_before: bool) -> None:
+def without_wish(*wishes: str, missing: int = 1, **fields: Any) -> tuple[Desk, str, str]:
+    """A task, and its second run. Another steward has begun it, but the last `missing` wishes are unknown here."""
     (desk,) = mesh("a")
-    (task,) = desk.submit(spec())
+    (task,) = desk.submit(spec(**fields))
     desk.end(desk.one("solo"))
-    if cancelled_before:
-        desk.wish(task, "cancel")
-    run, later = (run_name("run", "t", "", now_ms=WALL, revision=n + cancelled_before) for n in (1, 2))
-    begun = RunFact(token=(0, "z", 1), state="running", scheduled_ms=WALL, started_ms=WALL)
+    for kind in wishes:
+        desk.wish(task, kind)
+    desk.step(5)
+    run = run_name("run", "t", "key", now_ms=desk.wall, revision=len(wishes) + missing)
+    begun = RunFact(token=(0, "z", 1), state="running", scheduled_ms=desk.wall, started_ms=desk.wall)
     hears(desk, task, key_of("r", desk.reader(task).id.batch, 0, run, OTHER), begun)
     desk.step(5)
-    assert desk.state(task, run) == "running"
+    assert desk.state(task, run) == desk.reader(task).state()[0] == "running"
     assert not desk.jobs
-    if then == "cancel":
-        desk.wish(task, "cancel")
-    else:
-        desk.wish(task, "run", run=run if then == "request" else later)
-        desk.end(desk.one("solo"))
-    desk.step()
-    assert desk.state(task, run) == end
+    return desk, task, run
+
+
+@pytest.mark.parametrize("before", [(), ("cancel",)])
+def test_a_run_that_is_known_before_its_wish_waits_for_it(before: tuple[str, ...]) -> None:
+    desk, task, run = without_wish(*before)
+    assert "waits for the request" in str(desk.reader(task).state()[1])
+    desk.wish(task, "run", run=run)
+    desk.end(desk.one("solo"))
+    assert desk.state(task, run) == "succeeded"
+
+
+@pytest.mark.parametrize(("missing", "ahead"), [(1, -3600), (2, 0)])
+def test_a_run_whose_wish_is_lost_can_be_cancelled(missing: int, ahead: float) -> None:
+    desk, task, run = without_wish(missing=missing)
+    desk.ahead = ahead
+    desk.wish(task, "cancel")
+    assert desk.state(task, run) == "cancelled"
+
+
+def test_a_later_run_takes_over_what_a_run_without_a_wish_has_read_from_a_queue() -> None:
+    desk, task, run = without_wish(mode="incremental")
+    desk.wish(task, "run", run=run_name("run", "t", "later", now_ms=desk.wall, revision=1))
+    assert desk.state(task, run) == "cancelled"
+    assert desk.one("solo").origin == run
+
+
+def test_one_request_through_two_nodes_leaves_no_run_waiting() -> None:
+    desk, task, run = without_wish()
+    for name in (run_name("run", "t", "key", now_ms=WALL, revision=1), run):
+        desk.wish(task, "run", run=name)
+    desk.end(desk.one("solo"))
+    assert desk.state(task, run) == "cancelled"
+    assert not desk.core.table.tasks
