@@ -31,6 +31,8 @@ S = TypeVar("S", bound=msgspec.Struct)
 NOTHING: Mapping[str, Any] = MappingProxyType({})
 MAX_BYTES = 64 * 1024
 """Largest canonical spec. Every replica stores it, and every lease carries it."""
+MAX_DEPTH = 100
+"""Tables and lists within each other. Stewards and plugins walk through options by recursion."""
 _ENCODER = msgspec.json.Encoder(order="deterministic")
 _AT = re.compile(r" - at `\$?(?P<path>[^`]*)`$")
 _STEP = re.compile(r"\.(?P<key>[^.\[]+)|\[(?P<index>\d+|\.\.\.)\]")
@@ -58,7 +60,8 @@ class Precedent(msgspec.Struct, frozen=True):
         spec = msgspec.structs.replace(self.spec, source=found[0])
         data = _ENCODER.encode(spec)
         names_more = b'"secret"' in data or "path" in spec.source or "program" in spec.source
-        return None if names_more or len(data) > MAX_BYTES else Checked(data, spec.tenant, spec.name, spec)
+        large = len(data) > MAX_BYTES or text.count(b"[") + text.count(b"{") > MAX_DEPTH
+        return None if names_more or large else Checked(data, spec.tenant, spec.name, spec)
 
 
 class SpecChecker:
@@ -126,11 +129,12 @@ class SpecChecker:
         names_more = (
             hasattr(collector, "paths") or b'"secret"' in checked.data or b'"program"' in checked.data
         )
-        return (
-            None
-            if checked.name is not None or names_more
-            else Precedent(Shape(text, collector), checked.spec)
-        )
+        if checked.name is not None or names_more:
+            return None
+        try:
+            return Precedent(Shape(text, collector), checked.spec)
+        except RecursionError:  # the text has a key twice, and the first value was not checked
+            return None
 
     def _check_text(self, line: bytes) -> Checked:
         try:
@@ -161,6 +165,8 @@ class SpecChecker:
     def check_object(self, value: Any) -> Checked:
         """Check a task given as a decoded JSON value. Raises InvalidSpec with every error."""
         problems = Problems()
+        _check_depth(value, problems)
+        problems.raise_any()
         table = with_numbers(value, problems)
         single = isinstance(table, dict) and isinstance(table.get("sink"), dict)
         if single:
@@ -228,6 +234,22 @@ class SpecChecker:
         if problems.has_error_at("/transform"):
             return []
         return [step(plugin, table) for plugin, table in found if plugin is not None]
+
+
+def _check_depth(task: Any, problems: Problems) -> None:
+    level = list(task.items()) if isinstance(task, dict) else []
+    for _ in range(MAX_DEPTH - 1):
+        level = [
+            (key, inner)
+            for key, value in level
+            if type(value) in (dict, list)
+            for inner in (value.values() if type(value) is dict else value)
+        ]
+        if not level:
+            return
+    for key in dict.fromkeys(key for key, value in level if type(value) in (dict, list)):
+        message = f"is nested more than {MAX_DEPTH} levels deep"
+        problems.add(f"/{escape(key)}", message, remedy="use fewer tables and lists within each other")
 
 
 def _reads_itself(source: Any, sink: Any) -> bool:

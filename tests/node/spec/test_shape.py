@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from node.schema import TenantPolicy
-from node.spec.check import Precedent, SpecChecker
+from node.spec.check import MAX_DEPTH, Precedent, SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
 from plugins.registry import Registry
@@ -97,3 +97,12 @@ def test_isolated_tenants_neither_give_nor_take_a_precedent() -> None:
     assert SpecChecker(REGISTRY, CONTEXT).check_like(precedent, text)
     assert not SpecChecker(REGISTRY, CONTEXT, own="third").check_like(precedent, text)
     assert not SpecChecker(REGISTRY, CONTEXT, tenants={"other": TenantPolicy()}).check_like(precedent, text)
+
+
+@pytest.mark.parametrize("depth", [MAX_DEPTH, MAX_DEPTH + 1, 600])
+def test_deep_options_are_refused_also_after_a_like_task(depth: int) -> None:
+    flat, checker = line(**HTTP, method="POST", body={"a": "?"}), SpecChecker(REGISTRY, CONTEXT)
+    checker.check_line(flat)
+    found = answer(checker, flat.replace(b'"?"', b"[" * (depth - 3) + b"]" * (depth - 3)))
+    refused = [(item.pointer, item.message) for item in found] if isinstance(found, list) else []
+    assert refused == [("/source", "is nested more than 100 levels deep")] * (depth > MAX_DEPTH)
