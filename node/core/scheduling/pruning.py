@@ -40,7 +40,9 @@ def ended_before(work: LiveTask, ms: int) -> list[str]:
 
 
 def _finished_ms(work: LiveTask, name: str) -> int:
-    return max((fact.finished_ms for fact in work.facts.runs[name].facts.values()), default=0)
+    return max(
+        (fact.finished_ms or fact.started_ms for fact in work.facts.runs[name].facts.values()), default=0
+    )
 
 
 def _removable(work: LiveTask, names: Iterable[str]) -> list[str]:
@@ -97,14 +99,15 @@ def _counted(old: TaskFacts) -> Summary:
     states, totals, due_ms = Counter(base.states), base.totals, base.due_ms
     requested = _largest(one.requested for one in old.summaries)
     for name, run in old.runs.items():
-        if (fact := merge.run_fact(run.facts)) is None or fact.state == "running" or is_past([base], name):
+        if (fact := merge.run_fact(run.facts)) is None or is_past([base], name):
             continue
-        states[fact.state] += 1
+        state = "succeeded" if fact.state == "running" else fact.state  # it has ended in bulk
+        states[state] += 1
         due_ms = max(due_ms, fact.scheduled_ms)
         if fact.state in GOOD:
             totals = totals.plus(replace(fact.totals, fields={}))
         if not by_schedule(name):
-            requested[name] = fact.state
+            requested[name] = state
     return Summary(states=dict(states), totals=totals, due_ms=due_ms, requested=requested)
 
 

@@ -229,21 +229,19 @@ class LiveTask:
         ]
         known = [*asked, *begun]
         if begun and not all(by_schedule(request.run) for request in begun):
-            known.sort(
-                key=lambda request: request.run
-            )  # a run without a request ends before later runs start
+            known.sort(key=lambda request: request.run)  # a run without a wish goes before later runs
         return [*known, *(r for r in instants if r.run not in {b.run for b in begun})]
 
     def awaits_wish(self, request: Request) -> bool:
         """Whether a run that was begun elsewhere waits until this node hears of the user's wish for it.
 
-        The two have different authors, so they arrive in any order. If the wish was lost with its disks, then a cancel
-        or a later run ends the run. A scheduled task does not wait, because that would hold up its schedule.
+        The two have different authors, so they arrive in any order. Later runs wait too. If the wish was lost with its
+        disks, then the user must cancel the run. A scheduled task takes the run over at once, to keep its schedule.
         """
         if request.kind != "schedule" or self.scheduled or (revision := revision_of(request.run)) is None:
             return False
         return revision > self.desired.cancelled_at and not any(
-            wish.at_ms > request.at_ms if wish.kind in ("cancel", "delete") else wish.run >= request.run
+            wish.at_ms > request.at_ms if wish.kind in ("cancel", "delete") else wish.run == request.run
             for wish in self.facts.wishes
         )
 

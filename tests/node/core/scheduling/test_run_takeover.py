@@ -15,7 +15,7 @@ from node.core.scheduling.queue import BulkGroup
 from node.core.task_view import TaskReader
 from node.core.user_facts import run_name
 from sharding.ids import parse
-from state.facts import FIRST_RUN, Ended, Fact, Finished, RunFact, Totals, key_of
+from state.facts import FIRST_RUN, Ended, Fact, Finished, RunFact, Totals, Wish, key_of
 from tests.node.core.desk import WALL, Desk, member, run_all, settle, spec
 from tests.node.core.scheduling.test_pause import NAMES, TTL, Mesh
 from tests.node.core.scheduling.test_takeover import mesh, steward_of
@@ -209,7 +209,8 @@ def test_a_live_task_that_another_steward_ended_in_bulk_is_stopped() -> None:
         desk.wish(task, "run", run=run_name("run", "t", str(number), now_ms=WALL, revision=number))
         desk.end(desk.started[-1], written=1)
     facts = desk.reader(task).facts
-    assert len(facts.runs) <= 5, "the first run, which has no end of its own, holds up the pruning"
+    assert len(facts.runs) <= 5
+    assert FIRST_RUN not in facts.runs
     assert [list(summary.states) for summary in facts.summaries] == [["succeeded"]]
 
 
@@ -249,9 +250,26 @@ def test_a_run_whose_wish_is_lost_can_be_cancelled(missing: int, ahead: float) -
 
 def test_a_later_run_takes_over_what_a_run_without_a_wish_has_read_from_a_queue() -> None:
     desk, task, run = without_wish(mode="incremental")
-    desk.wish(task, "run", run=run_name("run", "t", "later", now_ms=desk.wall, revision=1))
+    desk.wish(task, "cancel")
+    desk.wish(task, "run", run=run_name("run", "t", "later", now_ms=desk.wall, revision=2))
     assert desk.state(task, run) == "cancelled"
     assert desk.one("solo").origin == run
+
+
+def test_a_later_run_waits_behind_a_run_whose_wish_is_late() -> None:
+    desk, task, run = without_wish()
+    later = run_name("run", "t", "later", now_ms=desk.wall, revision=1)
+    desk.wish(task, "run", run=later)
+    assert not desk.jobs
+    wish = Wish(1, "run", WALL, [0], run=run)
+    at = desk.reader(task).id
+    desk.core.write(
+        at.slot, [(at.batch, key_of("w", at.batch, "late", desk.core.writer), wish)], desk.now, desk.wall
+    )
+    desk.flush()
+    for name in (run, later):
+        desk.end(desk.one("solo"))
+        assert desk.state(task, name) == "succeeded"
 
 
 def test_one_request_through_two_nodes_leaves_no_run_waiting() -> None:
