@@ -54,6 +54,8 @@ class Leasing:
         self._own_credit = Credit(0, 0)
         """That of `executor`. `pump` reads it before each lease."""
         self._loads: dict[NodeId, float] | None = None
+        self._still_parking = False
+        """The last `pump` parked items, and ran out of turns."""
         self._slot_leases = slot_leases
         self.pausing: set[WorkKey] = set()
         """Tasks that run only under the majority lease of their slot."""
@@ -190,8 +192,8 @@ class Leasing:
     def pump(self) -> None:
         """Lease what can be leased now."""
         self._send_rates()
-        self._loads = None
-        given = 0
+        self._loads, self._still_parking = None, False
+        given, parked = 0, self.table.backlog.parked
         for _ in range(MAX_TURNS):
             if not self.table.backlog.waiting:
                 return
@@ -206,6 +208,12 @@ class Leasing:
             given += self._serve(item) or READ_UNITS * unread
             if given >= MAX_UNITS:
                 return
+        self._still_parking = self.table.backlog.parked > parked
+
+    def unpark(self) -> None:
+        """Try the parked items again, once the last try is through. Otherwise the work behind them never has a turn."""
+        if not (self._still_parking and self.table.backlog.waiting):
+            self.table.backlog.unpark()
 
     def _takes_short(self, room: list[Credit]) -> bool:
         """Whether to lease short jobs now. `room`: the credits, that of this node first.

@@ -176,7 +176,7 @@ class Steward:
         if table.now >= self._next_unpark:
             self._next_unpark = table.now + UNPARK_INTERVAL
             self.leasing.keep()
-            table.backlog.unpark()
+            self.leasing.unpark()
         for work in table.due():
             self._go_on(work)
         if 0.0 < self._recheck_at <= table.now:

@@ -6,10 +6,11 @@ from types import FrameType
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from gossip.member import State
 from node.core.scheduling import steward
-from tests.node.core.desk import Desk, member, spec
+from tests.node.core.desk import Desk, facts_of, member, spec
 
 
 def lines_a_shard(count: int) -> float:
@@ -99,3 +100,17 @@ def test_a_large_plan_is_refused_while_a_node_could_not_read_it() -> None:
     (task,) = desk.submit(spec("many"))
     desk.plan(desk.one("plan"), *KEYS)
     assert "upgrade all nodes" in str(desk.reader(task).task().reason)
+
+
+@pytest.mark.parametrize("tenant", ["t", "other"])
+def test_thousands_of_tasks_that_no_node_can_run_hold_up_no_others(tenant: str) -> None:
+    desk = Desk()
+    desk.join()
+    stuck = desk.submit(*[spec("many", priority=9, placement={"labels": {"disk": "ssd"}})] * 4000)
+    desk.step(1)
+    small, large = desk.submit(spec(), spec("many"), tenant=tenant)
+    desk.step(3)
+    assert {job.key.task for job in desk.started} == {small, large}
+    desk.core.receive(desk.name, replace(facts_of("a"), labels={"disk": "ssd"}), desk.now, desk.wall)
+    desk.step(1)
+    assert desk.started[-1].key.task in stuck
