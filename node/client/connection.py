@@ -55,6 +55,8 @@ CONNECTION_ERRORS = (
     TimeoutError,
 )
 """Errors which mean that a node does not answer, or stopped answering."""
+NOT_SENT = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
+"""Those of them after which the node cannot have seen the request."""
 NDJSON = "application/x-ndjson"
 
 
@@ -161,8 +163,11 @@ class Connection:
         return decode_answer(body, shape)
 
     async def _ask(self, method: str, path: str, headers: dict[str, str], body: bytes | None) -> bytes:
+        """A node that is cut off may not know a new task. So its 404 for a change counts only if no other node may
+        have made that change.
+        """
         failure: ProblemError | None = None
-        reason = ""
+        reason, unsure = "", set[str]()
         end = time.monotonic() + (self._patience if method != "GET" and len(self._urls) > 1 else 0.0)
         for rounds in itertools.count(1):
             full = 0
@@ -171,7 +176,12 @@ class Connection:
                     answer = await self._send(method, url + path, headers, body)
                 except CONNECTION_ERRORS as error:
                     reason = _reason(error)
+                    if not isinstance(error, NOT_SENT):
+                        unsure.add(url)
                 except ProblemError as error:
+                    (unsure.add if error.problem.status in NEXT_NODE - {FULL} else unsure.discard)(url)
+                    if error.problem.status == 404 and unsure and method != "GET":
+                        continue
                     if error.problem.status not in NEXT_NODE:
                         self._prefer(url)
                         raise

@@ -199,6 +199,27 @@ async def test_a_node_that_hangs_is_given_up(nodes: Nodes) -> None:
             assert (await client.cluster()).node == "a"
 
 
+async def test_not_found_is_no_answer_while_another_node_may_have_made_the_change(nodes: Nodes) -> None:
+    async def drop(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readline()
+        writer.close()
+
+    holder, stranger = nodes
+    async with Client([holder.url]) as client:
+        task = (await client.submit({**GOOD, "schedule": "every 1d"})).id
+    async with Client([dead_url(), stranger.url, holder.url]) as client:
+        with pytest.raises(ProblemError, match="there is no task"):
+            await client.control(task, "cancel")
+    async with await asyncio.start_server(drop, "127.0.0.1") as server:
+        silent = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with Client([silent, stranger.url], timeout=0.2) as client:
+            with pytest.raises(Unreachable):
+                await client.control(task, "cancel")
+        async with Client([silent, stranger.url, holder.url]) as client:
+            await client.control(task, "cancel")
+            assert (await client.task(task)).state == "cancelled"
+
+
 async def test_an_answer_of_another_service_is_an_error() -> None:
     async def page(_: web.Request) -> web.Response:
         return web.Response(text="<html>")
