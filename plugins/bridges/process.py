@@ -89,8 +89,8 @@ class Process:
             started.append(self._process)
             assert guard.stdin is not None
             guard.stdin.write(b"%d\n" % self._process.pid)
-            self._output = await _reader(self._process.stdout, stack)
-            self._errors = asyncio.create_task(self._listen(await _reader(self._process.stderr, stack)))
+            self._output = _reader(self._process.stdout, stack)
+            self._errors = asyncio.create_task(self._listen(_reader(self._process.stderr, stack)))
             stack.callback(self._errors.cancel)
             self._stack = stack.pop_all()
         self.count("starts")
@@ -238,10 +238,43 @@ async def _end(started: Sequence["subprocess.Popen[bytes]"]) -> None:
         await asyncio.sleep(0.005)
 
 
-async def _reader(pipe: IO[bytes] | None, stack: contextlib.AsyncExitStack) -> asyncio.StreamReader:
-    """Not `asyncio.subprocess`: with uvloop it gives a program sockets, so the program cannot open /dev/stdout."""
+def _reader(pipe: IO[bytes] | None, stack: contextlib.AsyncExitStack) -> asyncio.StreamReader:
+    assert pipe is not None
     reader = asyncio.StreamReader(limit=CHUNK)
-    loop = asyncio.get_running_loop()
-    transport, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), pipe)
-    stack.callback(transport.close)
+    stack.callback(_Pipe(pipe, reader).close)
     return reader
+
+
+class _Pipe(asyncio.ReadTransport):
+    """Feeds a reader from a pipe. Both ways that uvloop offers are faulty.
+
+    `asyncio.subprocess` gives a program sockets, so the program cannot open /dev/stdout. `connect_read_pipe` closes
+    the descriptor twice, so it may close the file that another thread has just opened.
+    """
+
+    def __init__(self, pipe: IO[bytes], reader: asyncio.StreamReader) -> None:
+        super().__init__()
+        self._pipe, self._reader, self._loop = pipe, reader, asyncio.get_running_loop()
+        os.set_blocking(pipe.fileno(), False)
+        reader.set_transport(self)
+        self.resume_reading()
+
+    def resume_reading(self) -> None:
+        if not self._pipe.closed:
+            self._loop.add_reader(self._pipe.fileno(), self._read)
+
+    def pause_reading(self) -> None:
+        if not self._pipe.closed:
+            self._loop.remove_reader(self._pipe.fileno())
+
+    def close(self) -> None:
+        self.pause_reading()
+        self._pipe.close()
+        self._reader.feed_eof()
+
+    def _read(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            if data := os.read(self._pipe.fileno(), 1 << 16):  # what a pipe holds
+                self._reader.feed_data(data)
+            else:
+                self.close()

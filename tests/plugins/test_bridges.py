@@ -1,6 +1,8 @@
 """The bridges, with small programs. `make connectors` runs real taps, targets and manifests."""
 
 import asyncio
+import contextlib
+import io
 import json
 import sys
 from pathlib import Path
@@ -9,6 +11,7 @@ from typing import Any
 import msgspec
 import psutil
 import pytest
+import uvloop
 
 from plugins.api import (
     Batch,
@@ -128,6 +131,45 @@ async def test_a_child_that_keeps_the_output_open_is_not_awaited(
 async def test_a_child_may_pass_on_the_last_records(bridge: Bridge, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("plugins.bridges.process.LINGER", 60)
     assert ids(await read(await bridge.make(ExecSource, """(sleep 0.2; echo '{"id": 1}') &"""))) == [1]
+
+
+@pytest.mark.parametrize(
+    ("script", "seconds"),
+    [("echo {}", None), ("sleep 600", 0), ("echo {}; sleep 600", 0.1)],
+    ids=["ends", "cancelled at the start", "cancelled later"],
+)
+def test_each_pipe_is_closed_once(
+    bridge: Bridge, monkeypatch: pytest.MonkeyPatch, script: str, seconds: float | None
+) -> None:
+    """A second close would hit the file that another thread has opened meanwhile."""
+    opened: list[int] = []
+    closed: list[int] = []
+    real = io.open
+
+    class Pipe(io.FileIO):
+        def close(self) -> None:
+            if not self.closed:
+                descriptor = self.fileno()
+                super().close()  # raises if the event loop has closed it
+                closed.append(descriptor)
+
+    def watched(file: Any, mode: str = "r", *more: Any, **options: Any) -> Any:
+        if not isinstance(file, int):
+            return real(file, mode, *more, **options)
+        opened.append(file)
+        return Pipe(file, mode)
+
+    async def run() -> None:
+        source = await bridge.make(ExecSource, script)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await read(source)
+
+    monkeypatch.setattr(io, "open", watched)
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(run())
+    assert len(opened) == 3
+    assert sorted(closed) == sorted(opened)
 
 
 def has_ended(process: psutil.Process) -> bool:
