@@ -61,7 +61,12 @@ class Folder:
 
     def open(self, name: str) -> IO[bytes]:
         """An ordinary file, to be read without a buffer."""
-        file = os.fdopen(os.open(name, _FILE, dir_fd=self.descriptor), "rb", buffering=0)
+        descriptor = os.open(name, _FILE, dir_fd=self.descriptor)
+        try:
+            file = os.fdopen(descriptor, "rb", buffering=0)
+        except IsADirectoryError:
+            os.close(descriptor)
+            raise
         found = os.fstat(file.fileno())
         if not stat.S_ISREG(found.st_mode):
             file.close()

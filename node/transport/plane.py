@@ -280,13 +280,14 @@ def hang_up(descriptor: int, port: int) -> bool:
     with contextlib.suppress(OSError):
         duplicate = os.dup(descriptor)
         try:
-            with socket.socket(fileno=os.dup(duplicate)) as connection:
-                if connection.getsockname()[1] != port:
-                    return False
+            connection = socket.socket(fileno=duplicate)
+        except OSError:
+            os.close(duplicate)
+            raise
+        with connection:
+            if connection.family != socket.AF_UNIX and connection.getsockname()[1] == port:
                 connection.shutdown(socket.SHUT_RDWR)
                 return True
-        finally:
-            os.close(duplicate)
     return False
 
 

@@ -212,9 +212,8 @@ class FolderStore:
             os.rmdir(last, dir_fd=above.descriptor)
 
     def close(self) -> None:
-        top, self._top = self._top, None
-        if top is not None:
-            top.close()
+        """The folder closes itself after its last use. A cancelled publish may still use it in a thread."""
+        self._top = None
 
     def _base(self) -> Folder:
         if self._top is None:

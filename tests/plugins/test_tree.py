@@ -8,7 +8,9 @@ import pytest
 
 from plugins import tree
 from plugins.api import Permanent
+from plugins.files.store import FolderStore
 from plugins.sql.sqlite import Sqlite
+from plugins.testing import FolderRoots
 from plugins.tree import Outside, Tree
 
 
@@ -129,3 +131,24 @@ async def test_a_database_that_became_a_link_is_not_used(tmp_path: Path, writes:
     (tmp_path / "checked.db").symlink_to("outside.db")
     with pytest.raises(Permanent, match="became a link"):
         await Sqlite(tmp_path / "checked.db", "checked.db", 60, writes=writes).connect()
+
+
+def is_open(path: Path) -> bool:
+    return any(os.path.realpath(link) == str(path) for link in Path("/dev/fd").iterdir())
+
+
+def test_a_folder_in_place_of_a_file_does_not_stay_open(root: Path) -> None:
+    with pytest.raises(IsADirectoryError):
+        Tree(root).open("2024")
+    assert not is_open(root / "2024")
+
+
+def test_a_folder_stays_open_until_its_last_user_is_done(root: Path) -> None:
+    """A cancelled publish continues in its thread. Its descriptor must not pass to another folder."""
+    store = FolderStore(FolderRoots(root), "out")
+    file = store.new("part")
+    store.close()
+    file.finish()
+    assert is_open(root / "out")
+    del file
+    assert not is_open(root / "out")

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 import zmq
 
@@ -257,6 +258,14 @@ def test_another_ports_connection_is_never_hung_up(stack: contextlib.ExitStack) 
     with (Path(__file__)).open("rb") as file:
         assert not hang_up(file.fileno(), port)
     assert not hang_up(9999, port)
+    with socket.socket(socket.AF_UNIX) as local:
+        assert not hang_up(local.fileno(), port)
+
+
+def test_hanging_up_on_a_file_leaves_no_copy_open(tmp_path: Path) -> None:
+    with (tmp_path / "file").open("w") as file:
+        assert not hang_up(file.fileno(), 1)
+    assert file.name not in [found.path for found in psutil.Process().open_files()]
 
 
 async def test_without_the_gate_no_node_is_admitted() -> None:
