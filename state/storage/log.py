@@ -19,6 +19,7 @@ missing envelopes from other replicas.
 import contextlib
 import os
 import struct
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -184,6 +185,7 @@ class Log:
         self._size = self._durable = 0
         self._dirty = False
         self._readers: dict[int, int] = {}
+        self._reading = threading.Lock()  # no descriptor is closed while another thread reads it
 
     @classmethod
     def open(
@@ -349,7 +351,14 @@ class Log:
         self._durable = self._size
 
     def read(self, location: Location) -> bytes:
-        """The payload at a location. Raises Damaged if its checksum is wrong."""
+        """The payload at a location. Any thread may call it.
+
+        Raises Damaged if the checksum is wrong, and FileNotFoundError if the file was removed.
+        """
+        with self._reading:
+            return self._read(location)
+
+    def _read(self, location: Location) -> bytes:
         fd = self._readers.get(location.file)
         if fd is None:
             fd = self._readers[location.file] = os.open(self._path(location.file), os.O_RDONLY | os.O_CLOEXEC)
@@ -362,6 +371,11 @@ class Log:
                     with contextlib.suppress(Undecryptable):
                         return self._cipher.decrypt(payload)
         raise Damaged(self._path(location.file), location.offset, "checksum", 0)
+
+    def _release(self, number: int) -> None:
+        with self._reading:
+            if (fd := self._readers.pop(number, None)) is not None:
+                os.close(fd)
 
     def files(self) -> dict[int, int]:
         """File number -> size in bytes. Includes the file in use."""
@@ -376,9 +390,7 @@ class Log:
         for number, path in files:
             if number not in kept:
                 path.unlink()
-                fd = self._readers.pop(number, None)
-                if fd is not None:
-                    os.close(fd)
+                self._release(number)
 
     def scan(self, number: int) -> _Scan:
         """Reads the durable part of a file, for a check that runs beside the writing thread."""
@@ -399,11 +411,9 @@ class Log:
         path = self._path(number)
         if number == self._number or not path.exists():
             return
-        fd = self._readers.pop(number, None)
-        if fd is not None:
-            os.close(fd)
         shrink_manifest(self.folder, [found for found, _ in numbered(self.folder) if found != number])
         path.rename(path.with_suffix(".damaged"))
+        self._release(number)
         sync_folder(self.folder)
 
     def close(self) -> None:
@@ -416,6 +426,5 @@ class Log:
                 pass  # a full disk costs only the CLOSED record
             os.close(self._fd)
             self._fd = -1
-        for fd in self._readers.values():
-            os.close(fd)
-        self._readers.clear()
+        for number in list(self._readers):
+            self._release(number)

@@ -2,6 +2,7 @@
 
 import os
 import struct
+import threading
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,31 @@ def test_reopening_gives_every_record_in_order(tmp_path: Path) -> None:
     log, found = read_all(tmp_path)
     assert found == PAYLOADS
     assert len(set(locations)) == len(PAYLOADS)
+    log.close()
+
+
+@pytest.mark.parametrize("step", ["open", "pread"])
+@pytest.mark.parametrize(("removal", "number"), [("drop", 2), ("retire", 1)])
+def test_a_file_is_removed_while_another_thread_reads_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, removal: str, number: int
+) -> None:
+    log, _ = read_all(tmp_path)
+    (location,) = log.append([b"first"])
+    log.leave(location.file)
+    remover, real = threading.Thread(target=getattr(log, removal), args=[number]), getattr(os, step)
+
+    def overtaken(*arguments: object) -> object:
+        monkeypatch.undo()
+        result = real(*arguments)
+        remover.start()
+        remover.join(0.1)
+        return result
+
+    monkeypatch.setattr(os, step, overtaken)
+    assert log.read(location) == b"first"
+    remover.join()
+    with pytest.raises(FileNotFoundError):
+        log.read(location)
     log.close()
 
 
