@@ -101,9 +101,13 @@ class Process:
 
     async def lines(self) -> AsyncIterator[list[bytes]]:
         """What the program prints, some lines at a time. Raises a CollectError at the end if the program has failed."""
-        rest = b""
+        rest = bytearray()
         while chunk := await self._read():
-            *lines, rest = (rest + chunk).split(b"\n")
+            *lines, begun = chunk.split(b"\n")
+            if lines:
+                lines[0] = b"".join((rest, lines[0]))
+                rest.clear()
+            rest += begun
             if len(rest) > LONGEST_LINE:
                 raise Permanent(
                     f"{self.name} prints a line of more than {LONGEST_LINE >> 20} MiB", code="program"
@@ -112,7 +116,7 @@ class Process:
             if len(chunk) < CHUNK // 32:
                 await asyncio.sleep(0.02)  # a slow program should not cause a batch for each line
         if self._process.returncode == 0:  # otherwise the last line may be cut off
-            yield [rest]
+            yield [bytes(rest)]
         await asyncio.wait([self._errors], timeout=LINGER)
         self._check()
 

@@ -172,6 +172,14 @@ def test_each_pipe_is_closed_once(
     assert sorted(closed) == sorted(opened)
 
 
+async def test_a_line_may_come_in_many_parts(bridge: Bridge, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = """printf '{"id": 1}\\n{"id":%300000s}\\n{"id":%300000s}' 2 3"""
+    assert ids(await read(await bridge.make(ExecSource, script))) == [1, 2, 3]
+    monkeypatch.setattr("plugins.bridges.process.LONGEST_LINE", 200_000)
+    with pytest.raises(Permanent, match="prints a line of more than"):
+        await read(await bridge.make(ExecSource, script))
+
+
 def has_ended(process: psutil.Process) -> bool:
     try:
         return process.status() == psutil.STATUS_ZOMBIE
