@@ -57,6 +57,8 @@ CONNECTION_ERRORS = (
 """Errors which mean that a node does not answer, or stopped answering."""
 NOT_SENT = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 """Those of them after which the node cannot have seen the request."""
+NOT_BEGUN = (":stopping", ":busy", ":no-api")
+"""The types of problems with which a node refuses a request before it acts."""
 NDJSON = "application/x-ndjson"
 
 
@@ -179,12 +181,14 @@ class Connection:
                     if not isinstance(error, NOT_SENT):
                         unsure.add(url)
                 except ProblemError as error:
-                    (unsure.add if error.problem.status in NEXT_NODE - {FULL} else unsure.discard)(url)
-                    if error.problem.status == 404 and unsure and method != "GET":
-                        continue
                     if error.problem.status not in NEXT_NODE:
+                        unsure.discard(url)
+                        if error.problem.status == 404 and unsure and method != "GET":
+                            continue
                         self._prefer(url)
                         raise
+                    if error.problem.status != FULL and not error.problem.type.endswith(NOT_BEGUN):
+                        unsure.add(url)
                     failure = error
                     full += error.problem.status == FULL
                 else:
@@ -193,6 +197,8 @@ class Connection:
             if full == len(self._urls) or (pause := pause_after(rounds, end - time.monotonic())) is None:
                 break
             await asyncio.sleep(pause)
+        if unsure and method != "GET":
+            reason += "; the request may have been carried out"
         raise failure or Unreachable(self._urls, reason)
 
     async def _send(self, method: str, url: str, headers: dict[str, str], body: bytes | None) -> bytes:

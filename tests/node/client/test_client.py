@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from gossip.member import Member
 from node.api.server import HttpServer
@@ -213,11 +214,37 @@ async def test_not_found_is_no_answer_while_another_node_may_have_made_the_chang
     async with await asyncio.start_server(drop, "127.0.0.1") as server:
         silent = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         async with Client([silent, stranger.url], timeout=0.2) as client:
-            with pytest.raises(Unreachable):
+            with pytest.raises(Unreachable, match="may have been carried out"):
                 await client.control(task, "cancel")
         async with Client([silent, stranger.url, holder.url]) as client:
             await client.control(task, "cancel")
             assert (await client.task(task)).state == "cancelled"
+
+
+@pytest.mark.parametrize(
+    ("answers", "status"),
+    [
+        ([(503, "stopping")], 404),
+        ([(503, "no-api")], 404),
+        ([(503, "no-answer")], 503),
+        ([(503, "no-answer"), (507, "disk-full")], 507),
+        ([(503, "no-answer"), (404, "not-found")], 404),
+    ],
+)
+async def test_a_refusal_neither_raises_nor_ends_the_doubt(
+    nodes: Nodes, answers: list[tuple[int, str]], status: int
+) -> None:
+    later = iter(answers)
+
+    async def answer(_: web.BaseRequest) -> web.Response:
+        said = refuse(*next(later, answers[-1]), "no").problem
+        return web.Response(status=said.status, body=msgspec.json.encode(said))
+
+    async with RawTestServer(answer) as first, Client([str(first.make_url("")), nodes[0].url]) as client:
+        client._patience = 0
+        with pytest.raises(ProblemError) as raised:
+            await client.control("missing", "cancel")
+    assert raised.value.problem.status == status
 
 
 async def test_an_answer_of_another_service_is_an_error() -> None:
