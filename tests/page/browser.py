@@ -47,7 +47,11 @@ class Tab:
         from playwright.async_api import expect
 
         body, exactly = self.page.locator("body"), re.compile(re.escape(text))
-        await expect(body).to_contain_text(exactly, use_inner_text=True, timeout=PATIENCE_MS)
+        try:
+            await expect(body).to_contain_text(exactly, use_inner_text=True, timeout=PATIENCE_MS)
+        except AssertionError as error:
+            error.add_note(f"Complaints of the browser: {self.complaints}")
+            raise
 
     async def click(self, text: str) -> None:
         """The first button or link with this text."""

@@ -3,7 +3,7 @@
     host --- hub (bridge) --- a, b, c …
 
 Between nodes of different regions packets go through the process of `wan` instead, if there is to be a delay.
-The host has an address on the bridge, so a test reaches each node, at once; cuts are by the nodes' addresses and
+The host has a route to the bridge, so a test reaches each node, at once; cuts are by the nodes' addresses and
 never stand between a node and the test. Everything of a network hangs on its namespaces and goes with them; names
 and the subnet are random, so several networks can be up at a time.
 """
@@ -85,14 +85,22 @@ class Net:
         _run("ip", "netns", "add", hub)
         _run("ip", "-n", hub, "link", "add", "bridge", "type", "bridge")
         _run("ip", "-n", hub, "link", "set", "bridge", "up")
-        _run("ip", "link", "add", self._id, "type", "veth", "peer", "name", "host", "netns", hub)
-        self._plug("host")
-        _run("ip", "address", "add", f"{self._subnet}.1/24", "dev", self._id)
-        _run("ip", "link", "set", self._id, "up")
+        self._connect_host(hub)
         for name, host in self._hosts.items():
             self._connect(name, host)
         if self._far is not None:
             self._part(self._far)
+
+    def _connect_host(self, hub: str) -> None:
+        """By routes alone. If an interface of the host gains or loses an address, Chromium aborts its requests."""
+        own = f"{self._subnet}.1"
+        _run("ip", "link", "add", self._id, "type", "veth", "peer", "name", "host", "netns", hub)
+        self._plug("host")
+        if Path("/proc/net/if_inet6").exists():
+            _run("ip", "link", "set", self._id, "addrgenmode", "none")
+        _run("ip", "link", "set", self._id, "up")
+        _run("ip", "route", "add", "local", own, "dev", self._id)
+        _run("ip", "route", "add", f"{self._subnet}.0/24", "dev", self._id, "src", own)
 
     def _part(self, far: Far) -> None:
         """Lead the way from each region to each other through the process of `wan`."""

@@ -4,6 +4,7 @@ import random
 import subprocess
 import sys
 
+import psutil
 import pytest
 
 from tests.scenarios.net import Far, Net
@@ -73,6 +74,14 @@ def test_real_packets_between_regions_go_that_way_and_no_others() -> None:
         assert not heard(net, "a", "b", within=1)
         net.wan.release()
         assert heard(net, "b", "a")
+
+
+@pytest.mark.root
+@needs_networks
+def test_a_network_gives_the_host_no_address() -> None:
+    """A new address would abort the requests of a browser in another test."""
+    with Net(["a"]) as net:
+        assert [found.family for found in psutil.net_if_addrs()[net._id]] == [psutil.AF_LINK]
 
 
 TALK = "import socket, sys; socket.create_connection((sys.argv[1], 7), int(sys.argv[2])).sendall(b'hello')"
