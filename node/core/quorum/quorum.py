@@ -14,7 +14,7 @@ from node.core.protocol.leases import Ask, Kept, LeaseToken, Promise, Told, marg
 from node.core.quorum.electorate import Electorate, Electorates
 from node.core.quorum.holder import SlotLeases
 from node.core.quorum.request import ROUND_TIMEOUT, Result, Round
-from node.core.quorum.voter import Acceptor
+from node.core.quorum.voter import Voter
 from sharding.ids import parse
 from sharding.placement import Candidate
 from state.replication.messages import Send
@@ -60,7 +60,7 @@ class Leases:
     ) -> None:
         self.me, self.boot, self.config = me, boot, config
         self.maps = Electorates(me, replicas=replicas, slots=slots)
-        self.acceptor = Acceptor()
+        self.voter = Voter()
         self.slot_leases = SlotLeases(me, boot, config.ttl, rng, self._propose_slot)
         self.founded = founded
         self.live: frozenset[NodeId] = frozenset()
@@ -91,13 +91,13 @@ class Leases:
         """Load one item from the file of promises; call it in order. Raises msgspec.DecodeError."""
         item = _decoder.decode(data)
         if isinstance(item, Promise):
-            self.acceptor.load(item)
+            self.voter.load(item)
         else:
             self.maps.load(item)
 
     def snapshot(self) -> list[bytes]:
         """All that must be on disk, in as few items as possible."""
-        return [_encoder.encode(item) for item in (self.maps.known(), *self.acceptor.promises.values())]
+        return [_encoder.encode(item) for item in (self.maps.known(), *self.voter.promises.values())]
 
     def kept(self, batch: int) -> None:
         self._kept = max(self._kept, batch)
@@ -111,7 +111,7 @@ class Leases:
 
     def start(self, now: float) -> None:
         self._now = now
-        self.acceptor.start(now)
+        self.voter.start(now)
 
     def members(self, members: Mapping[NodeId, Member], now: float) -> None:
         """Gossip reports the current members. Members that are dead or have left count until they are forgotten."""
@@ -178,7 +178,7 @@ class Leases:
             self._failed = {number: take for number, take in self._failed.items() if now < take[2]}
         if now >= self._next_forget:
             self._next_forget = now + FORGET_INTERVAL
-            self.acceptor.forget(now, FORGET_AFTER)
+            self.voter.forget(now, FORGET_AFTER)
         if self.maps.open and now >= self._next_exchange:
             self._next_exchange = now + EXCHANGE_INTERVAL
             self._ask_for_maps()
@@ -214,7 +214,7 @@ class Leases:
         """An epoch that this node has not used since its start, so that late messages for an old token never match a
         new one.
         """
-        epoch = max(self.acceptor.epoch(name), self._used.get(name, 0), above) + 1
+        epoch = max(self.voter.epoch(name), self._used.get(name, 0), above) + 1
         self._used[name] = epoch
         return epoch
 
@@ -222,7 +222,7 @@ class Leases:
 
     def _vote(self, sender: NodeId, version: bytes, items: list[Ask]) -> None:
         if self.maps.settled and self._now >= self._votes_from:
-            told = [self.acceptor.handle(sender, ask, self._now) for ask in items]
+            told = [self.voter.handle(sender, ask, self._now) for ask in items]
         else:
             told = [Told(ask.round, ok=False, votes=False) for ask in items]
         known = [] if version == self.maps.version else [one.plain() for one in self.maps.active]
@@ -329,7 +329,7 @@ class Leases:
 
     def _own_maps(self, number: int, *, asks: bool, promises: bool = False) -> messages.LeaseMaps:
         known = self.maps.known()
-        promised = list(self.acceptor.promises.values()) if promises else []
+        promised = list(self.voter.promises.values()) if promises else []
         return messages.LeaseMaps(number, asks, known.maps, known.settled, known.forgotten, promised)
 
     def _compare_maps(self, sender: NodeId, theirs: messages.LeaseMaps) -> None:
@@ -341,7 +341,7 @@ class Leases:
             same = bool(maps and self.maps.active) and maps[-1].version == self.maps.active[-1].version
             self._answers.append(Send(sender, self._own_maps(theirs.number, asks=False, promises=same)))
             return
-        self.acceptor.merge(theirs.promises, self._now)
+        self.voter.merge(theirs.promises, self._now)
         self.maps.answered(sender, maps, theirs.number, settled=theirs.settled)
         self._settle()
 
@@ -351,7 +351,7 @@ class Leases:
         """All effects since the last flush. Answers wait until all promises made before them are on disk."""
         if not (
             self._dirty
-            or self.acceptor.changed
+            or self.voter.changed
             or self._answers
             or self._held_back
             or self._outbox
@@ -359,12 +359,12 @@ class Leases:
         ):
             return []
         out: list[Effect] = []
-        if self._dirty or self.acceptor.changed:
-            items: list[Kept] = [*self.acceptor.changed.values()]
+        if self._dirty or self.voter.changed:
+            items: list[Kept] = [*self.voter.changed.values()]
             if self._dirty:
                 items.append(self.maps.known())
             self._dirty = False
-            self.acceptor.changed = {}
+            self.voter.changed = {}
             self._batch += 1
             out.append(Keep(self._batch, [_encoder.encode(item) for item in items]))
         self._held_back.extend((self._batch, answer) for answer in self._answers)

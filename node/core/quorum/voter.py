@@ -8,7 +8,7 @@ from gossip.identity import NodeId
 from node.core.protocol.leases import FLOOR, LOCKS, NOBODY, Ask, LeaseToken, Promise, Told, margin
 
 
-class Acceptor:
+class Voter:
     """`changed`: promises that must be on disk before any answer leaves."""
 
     def __init__(self) -> None:

@@ -7,7 +7,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `task`, `run`: a live task; its current run and the run's shards
 - `pace`: how fast a run reads now
 - `speeds`: which nodes read the target of a scheduled task quickly
-- `retry_delay`, `rates`: how long a shard waits before it is tried again, and its share of the rate limit
+- `retry_delay`, `rate_share`: how long a shard waits before it is tried again, and its share of the rate limit
 - `run_start`: what a new run starts from: the cursor, the gaps, or the run that it retries
 - `pruning`: which old runs go, and what is kept of them
 - `queue`: which waiting work is next: fair shares between tenants, priorities, bulk groups

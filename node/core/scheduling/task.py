@@ -11,7 +11,7 @@ from gossip.identity import NodeId
 from node.core.forecast.past_runs import PastRuns
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.eligibility import PROGRAM, Needs, secrets_in
-from node.core.scheduling.rates import concurrent, rate_share
+from node.core.scheduling.rate_share import concurrent, rate_share
 from node.core.scheduling.run import LiveRun, LiveShard
 from node.core.scheduling.speeds import Speeds
 from node.schema import TaskSpec

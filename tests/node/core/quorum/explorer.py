@@ -285,9 +285,9 @@ class World:
         peers = list(self.peers.values())
         for peer in self.rng.sample(peers, self.rng.randint(1, len(peers))):
             if peer.up and not peer.frozen:
-                known = NAMES[0] in peer.leases.acceptor.promises
-                peer.run(functools.partial(peer.leases.acceptor.forget, peer.local, 0.0))
-                self.seen["forgotten"] += known and NAMES[0] not in peer.leases.acceptor.promises
+                known = NAMES[0] in peer.leases.voter.promises
+                peer.run(functools.partial(peer.leases.voter.forget, peer.local, 0.0))
+                self.seen["forgotten"] += known and NAMES[0] not in peer.leases.voter.promises
 
     def cut(self) -> None:
         self.sides = {name: self.rng.randrange(2) for name in self.peers}

@@ -11,7 +11,7 @@ from node.core.protocol import messages
 from node.core.protocol.leases import FLOOR, Ask, Known, LeaseToken, PlainMap, Told
 from node.core.quorum.quorum import LeaseConfig, Leases
 from node.core.quorum.request import Result
-from node.core.quorum.voter import Acceptor
+from node.core.quorum.voter import Voter
 from state.replication.messages import Send
 
 TTL = 15.0
@@ -27,11 +27,11 @@ def plain(names: str) -> PlainMap:
 
 
 def test_a_voter_waits_ttl_and_margin_and_a_restarted_one_again() -> None:
-    voter = Acceptor()
+    voter = Voter()
     assert voter.handle(NodeId("a"), take(1, "a"), 100.0).ok
     assert not voter.handle(NodeId("b"), take(2, "b"), 100.0 + TTL + MARGIN - 0.01).ok
     assert voter.handle(NodeId("b"), take(2, "b"), 100.0 + TTL + MARGIN).ok
-    again = Acceptor()
+    again = Voter()
     again.load(voter.promises["x"])
     again.start(500.0)
     assert not again.handle(NodeId("c"), take(3, "c"), 500.0 + TTL + MARGIN - 0.01).ok
@@ -39,7 +39,7 @@ def test_a_voter_waits_ttl_and_margin_and_a_restarted_one_again() -> None:
 
 
 def test_a_voter_refuses_an_epoch_that_is_not_above_its_promise() -> None:
-    voter = Acceptor()
+    voter = Voter()
     assert voter.handle(NodeId("a"), take(5, "a"), 0.0).ok
     late = 1000.0
     assert not voter.handle(NodeId("b"), take(4, "b"), late).ok
@@ -49,7 +49,7 @@ def test_a_voter_refuses_an_epoch_that_is_not_above_its_promise() -> None:
 
 
 def test_a_late_undo_does_not_undo_a_later_grant() -> None:
-    voter = Acceptor()
+    voter = Voter()
     first = take(5, "a")
     assert voter.handle(NodeId("a"), first, 0.0).ok
     assert voter.handle(NodeId("a"), msgspec.structs.replace(first, round=2), 0.1).ok
@@ -58,14 +58,14 @@ def test_a_late_undo_does_not_undo_a_later_grant() -> None:
 
 
 def test_a_lock_that_was_forgotten_gets_no_smaller_epoch() -> None:
-    voter = Acceptor()
+    voter = Voter()
     asked = Ask(1, "take", "lock/t/one", (7, "a", 1), TTL)
     assert voter.handle(NodeId("a"), asked, 100.0).ok
     voter.forget(100.0 + TTL + MARGIN + 9.9, 10.0)
     assert "lock/t/one" in voter.promises, "too early"
     voter.forget(100.0 + TTL + MARGIN + 10.0, 10.0)
     assert set(voter.promises) == {FLOOR}
-    after = Acceptor()
+    after = Voter()
     for promise in voter.promises.values():
         after.merge([promise], 200.0)
     for one in (voter, after):
@@ -75,7 +75,7 @@ def test_a_lock_that_was_forgotten_gets_no_smaller_epoch() -> None:
 
 
 def test_the_lease_of_a_slot_is_never_forgotten() -> None:
-    voter = Acceptor()
+    voter = Voter()
     assert voter.handle(NodeId("a"), take(1, "a"), 0.0).ok
     voter.forget(1e6, 0.0)
     assert "x" in voter.promises

@@ -4,7 +4,7 @@ import random
 from collections import Counter
 
 from node.core.scheduling.queue import Backlog
-from node.core.scheduling.rates import concurrent, rate_share
+from node.core.scheduling.rate_share import concurrent, rate_share
 from node.core.scheduling.retry_delay import retry_delay
 from node.schema import Limits, Retry
 
