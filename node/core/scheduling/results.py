@@ -250,7 +250,8 @@ class Results:
         shard.count_failure(self.table.now, waits=report.patience is not None)
         retry = self.table.default_retry if work.effective.retry == Retry() else work.effective.retry
         if _goes_on(shard, report, retry, self.table.now):
-            delay = self._delay(shard, report, retry)
+            attempt, exact = shard.waits or shard.stalled, report.patience is not None
+            delay = retry_delay(retry, attempt, self.table.rng, after=report.after, exact=exact)
             shard.release()
             shard.attempt += 1
             shard.retry_at = self.table.now + delay
@@ -266,12 +267,6 @@ class Results:
             return
         run.unrecorded_ends.append(shard.ended(run.token, self.table.wall_ms))
         self._next_step(work, run)
-
-    def _delay(self, shard: LiveShard, report: Report, retry: Retry) -> float:
-        """Seconds until the next attempt. A source that says when to come back is asked at that time."""
-        if report.patience is not None and report.after is not None:
-            return report.after
-        return retry_delay(retry, shard.waits or shard.stalled, self.table.rng, after=report.after)
 
     def _next_step(self, work: LiveTask, run: LiveRun) -> None:
         """A shard has ended. Publish if the run can be published; fail it if no shard is left to run."""

@@ -5,12 +5,16 @@ import random
 from node.schema import Retry
 
 
-def retry_delay(retry: Retry, attempt: int, rng: random.Random, *, after: float | None = None) -> float:
+def retry_delay(
+    retry: Retry, attempt: int, rng: random.Random, *, after: float | None = None, exact: bool = False
+) -> float:
     """Seconds to wait after attempt number `attempt` (1 is the first).
 
-    `after`: the shortest wait that the source asked for. Exponential delays are spread over their upper half,
-    so that many shards do not retry at the same moment.
+    `after`: the shortest wait that the source asked for. `exact`: the source is only busy, so wait no longer than
+    `after`. Exponential delays are spread over their upper half, so that many shards do not retry at the same moment.
     """
+    if exact and after is not None:
+        return after
     match retry.strategy:
         case "fixed":
             delay = retry.delay

@@ -173,6 +173,8 @@ def test_a_source_may_ask_for_more_patience_than_the_policy() -> None:
     retry = Retry(strategy="fixed", delay=2.0, max_delay=20.0)
     assert retry_delay(retry, 1, rng, after=60.0) == 60.0
     assert retry_delay(retry, 1, rng, after=0.5) == 2.0
+    assert retry_delay(retry, 1, rng, after=0.5, exact=True) == 0.5
+    assert retry_delay(retry, 1, rng, exact=True) == 2.0
     assert retry_delay(Retry(), 5000, rng) <= 300.0
 
 
