@@ -1,4 +1,4 @@
-"""Serves the metrics of all services to Prometheus."""
+"""Serves the metrics of all services to Prometheus. Add a new metric to `metrics()` of the service that knows it."""
 
 from node.service import Host, Service
 from node.services.metrics import routes
