@@ -34,9 +34,9 @@ by raising its own incarnation. Otherwise the suspicion expires and the node is 
 the sooner the suspicion expires. A node whose own probes fail (local health) or whose timers fire late gives
 the others more time.
 
-Dissemination. Gossip rides on pings and acks and is sent in gossip rounds, 4 log10(n+1) times per message. Now
-and then a push-pull with one random member repairs what gossip missed. A node announces `left` about itself;
-from then on nobody probes it, suspects it or looks for it.
+Dissemination. Gossip rides on pings and acks and is sent in gossip rounds, 4 log10(n+1) times per message.
+Periodically, a push-pull with one random member repairs what gossip missed. A node announces `left` about itself; from
+then on nobody probes it, suspects it or looks for it.
 
 One faulty or malicious member cannot remove a member that answers:
 
@@ -48,7 +48,7 @@ One faulty or malicious member cannot remove a member that answers:
 
 Such a member can still delay and disturb others. The remedy is to revoke its key.
 
-Invariant (I14): only the subject raises its incarnation. What a node believes of another member, ordered by
+Invariant (I14): only the subject raises its incarnation. A node's view of another member, ordered by
 (incarnation, state), never moves backwards. Incarnations start at `boot << 32`, so a later boot always wins.
 
 Invariant (I13): once all live nodes can reach each other again, they come to agree. Two halves of a mesh that

@@ -1,11 +1,11 @@
-"""Limits how often one member may accuse others, so that a faulty member cannot disturb the mesh without end."""
+"""Limits how often one member may accuse others, so that a faulty member cannot disturb the mesh forever."""
 
 from gossip.identity import NodeId
 
 AT_ONCE = 8
 PER_INTERVAL = 4.0
-"""New suspicions per probe interval. A correct member starts one by itself; the rest is room for those it
-passes on.
+"""New suspicions per probe interval. A correct member starts one of its own; the rest is room for the suspicions that
+it relays.
 """
 
 

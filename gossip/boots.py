@@ -3,14 +3,14 @@
 Each restart of a node is a new boot. A later boot has larger incarnations than anything an earlier one can say.
 So a member that could invent a later boot of another could silence it. Therefore:
 
-- That a live member has restarted is believed only from the member itself. A report by others is a *rumour*:
+- Only a live member itself can confirm that it has restarted. A report by others is a *rumour*:
   this node pings the member and takes its packet header as the answer.
 - Reports about a member that is not live here are accepted as *hearsay* until the member itself speaks with
   another boot.
-- A member that has been dead here for some time, and then speaks with an earlier boot, is believed. It lost its
-  data directory, or got back a copy of it, while its clock was set back.
-- That this node itself has run with a later boot (its data directory was restored, or runs twice) is believed
-  if more than half of the other live members say so.
+- An earlier boot is accepted from a member that has been dead here for some time. Its data directory was lost or
+  restored from a copy while its clock was set back.
+- This node believes that it has itself run with a later boot if more than half of the other live members say so. That
+  happens when its data directory was restored, or is used by two nodes.
 """
 
 from gossip.codec import Packet, encode
@@ -24,7 +24,7 @@ BOOT_QUERY = 0
 
 
 class Boots:
-    """The boots that members report of each other."""
+    """The boots that members report about each other."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -52,8 +52,8 @@ class Boots:
             self._hearsay.add(about)
 
     def corrected(self, sender: NodeId, packet: Packet, now: float) -> Member | None:
-        """The sender's corrected entry, if it has a later boot here than in this packet, and the packet proves that
-        wrong. Call it before reading the packet's messages.
+        """Returns a corrected entry for the sender if the packet proves that the boot known here is too high. Call it
+        before reading the packet's messages.
         """
         known = self._core.table.members.get(sender)
         sound = packet.incarnation >> 32 == packet.boot
@@ -89,8 +89,8 @@ class Boots:
             core.timers.set(("own boot", ""), now + core.config.probe_interval)
 
     def check_own_boot(self, now: float) -> None:
-        """Reports a conflict if more than half of the other live members know a later boot of this node. The
-        reported boot is the largest that so many have reached.
+        """Reports a conflict if more than half of the other live members know a later boot of this node. The conflict
+        names the largest boot that such a majority has reported or exceeded.
         """
         core = self._core
         others = [m.id for m in core.table.members.values() if m.state in LIVE and m.id != core.me]

@@ -63,7 +63,7 @@ class Broadcasts:
         """Takes messages of at most `room` bytes in total. A message that was sent `limit` times leaves the
         queue.
 
-        dead: set if the receiver is dead here. It then gets accusations of itself only.
+        dead: set if the receiver is dead here. It then gets no accusations against other members.
         """
         queue, place, taken = self._queue, 0, list[News]()
         while room >= LEAST_NEWS and place < len(queue):

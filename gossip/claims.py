@@ -82,7 +82,7 @@ class Claims:
             core.tell(claim.id, claim, now)
 
     def dead(self, claim: Dead, sender: NodeId, now: float) -> None:
-        """Another member has declared this one dead. This counts as a suspicion, or as one more accuser."""
+        """Another member has declared the subject dead. This counts as a suspicion, or as one more accuser."""
         known = self._this_life(claim.id, claim.boot, claim.incarnation)
         if known is None or not precedes(claim.incarnation, State.DEAD, known):
             return
@@ -107,7 +107,7 @@ class Claims:
         self._core.tell(claim.id, claim, now)
 
     def expired(self, about: NodeId, now: float) -> None:
-        """The suspicion was not refuted in time, so the member is dead. The suspicion goes on if this node's
+        """The suspicion was not refuted in time, so the member is dead. The suspicion continues if this node's
         own timers are late and no other member has declared the subject dead.
         """
         core, known = self._core, self._core.table.members[about]
@@ -147,8 +147,8 @@ class Claims:
     def located(self, known: Member, address: str, now: float) -> None:
         """Compares the reported address with the known one of the same incarnation.
 
-        If they differ, two nodes run with one key. The known node is told about its double, because the two
-        would never meet.
+        If they differ, two nodes run with one key. The known node is told about the duplicate, because the two would
+        otherwise never meet.
         """
         core = self._core
         if address != known.address and core.conflict(known.id, (known.address, address), known.boot, now):

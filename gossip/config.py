@@ -17,7 +17,7 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
     probe_timeout: time to wait for a direct answer before helpers are asked. Must be below probe_interval.
     indirect_probes: number of helpers. Larger: fewer false suspicions when messages are lost, and more traffic
         then.
-    nack_share: a helper without an answer says so after this share of the probe timeout (Lifeguard: 0.8).
+    nack_share: a helper that gets no answer sends a Nack after this share of the probe timeout (Lifeguard: 0.8).
     gossip_interval, gossip_fanout: while there is gossip, this many members get it in each interval.
     suspicion_mult: a confirmed suspicion lasts mult * max(1, log10 n) probe intervals.
     suspicion_max_mult: an unconfirmed suspicion lasts this many times longer. Larger: fewer false deaths, later
@@ -99,8 +99,8 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
         return shortest, shortest * self.suspicion_max_mult
 
     def confirmations(self, n: int) -> int:
-        """Further accusers that bring a suspicion down to its shortest duration. 0 if the mesh has too few
-        members for that.
+        """The number of further accusers that bring a suspicion down to its shortest duration. 0 if the mesh has too
+        few members for that.
         """
         needed = max(0, self.suspicion_mult - 2)
         return 0 if n - 2 < needed else needed

@@ -8,14 +8,14 @@ from gossip.identity import NodeId
 from gossip.member import LIVE, Member, State
 
 MAX_UNMET = 256
-"""Addresses kept that no node has answered from. Anyone can advertise names on a LAN, so the number is limited."""
+"""Limit on stored addresses that have never answered. It is needed because anyone can advertise names on a LAN."""
 
 SOONEST = 5.0
 """Shortest pause between two attempts to reach a dead member, in probe intervals."""
 SHARE = 0.5
 """The pause grows by this many probe intervals for each live member, because a push-pull is as large as the mesh."""
 AT_ONCE = 8
-"""While a partition heals, this many dead members per probe interval are told that they are held dead."""
+"""While a partition heals, this many dead members per probe interval are told that they are considered dead."""
 
 
 class Contacts:
@@ -26,7 +26,7 @@ class Contacts:
         self._unmet: dict[NodeId, tuple[str, float]] = {}
         self._tries: dict[NodeId, int] = {}
         self._returns = (-math.inf, -math.inf)
-        """When the last two members came back that had been declared dead."""
+        """The last two times at which a member that was declared dead came back."""
 
     def add(self, contacts: Iterable[tuple[NodeId, str]], now: float) -> None:
         """Starts to look for each contact that is not a live member."""
@@ -87,7 +87,7 @@ class Contacts:
         """A member that was declared dead is alive.
 
         If two come back within a reconnect interval, a partition has healed and the other dead members may be
-        alive too. They are told that they are held dead, so that they can refute. Otherwise they would learn it
+        alive too. They are told that they are considered dead, so that they can refute. Otherwise they would learn it
         only from their next probe, up to a whole round later: 1000 s in a mesh of a thousand.
         """
         self._returns = (self._returns[1], now)
@@ -106,7 +106,7 @@ class Contacts:
         return now - self._returns[0] < self._core.config.reconnect_interval
 
     def sample_dead(self) -> list[Member]:
-        """Some dead members, to be told that they are held dead. Those that are alive refute it."""
+        """Picks some dead members to tell that they are considered dead. Any that are alive will refute it."""
         dead = self._dead()
         return self._core.rng.sample(dead, min(AT_ONCE, len(dead)))
 

@@ -40,7 +40,7 @@ class Core:
     def send(self, to: NodeId, address: str, *parts: bytes) -> None:
         """Sends one packet and fills the room that is left with queued gossip.
 
-        A member that is dead here gets no accusations of others. It may be cut off together with healthy
+        A member that is dead here gets no accusations against others. It may be cut off together with healthy
         members, and would believe what it is told about them.
         """
         content = list(parts)

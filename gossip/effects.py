@@ -7,7 +7,7 @@ from gossip.member import Member, Meta, State
 
 
 class Tick(msgspec.Struct, frozen=True):
-    """The time that `due()` named has come. Hand over all received packets first."""
+    """The time that `due()` returned has come. Pass in all received packets first."""
 
 
 class Received(msgspec.Struct, frozen=True):

@@ -11,7 +11,7 @@ starts again after LAG_PERIOD seconds without such a delay.
 
 
 class Health:
-    """score: from 0 (well) to limit - 1. Probes get `score + 1` times the normal time."""
+    """score: from 0 (healthy) to limit - 1. Probes get `score + 1` times the normal time."""
 
     def __init__(self, *, limit: int, spacing: float) -> None:
         """spacing: seconds within which two late timers count as one stall."""

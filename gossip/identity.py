@@ -4,10 +4,10 @@ A node id is the hash of the node's CURVE public key, so no other key can claim 
 node stores and raises at each start. `(node, boot)` names one run of the process; the larger boot always wins.
 
 Invariant: a node never uses a boot twice, even after its data directory was restored from an older copy. A
-second run with the same boot would reuse sequence numbers for other facts, and replicas would differ for ever
-under equal heads. A restored counter is too small, so a boot is also at least a floor that the clock gives
-(`node.security.keys.boot_floor`). If the clock is behind too, other members know the later boot, and the node
-stops (`node.runtime.health`).
+second run with the same boot would reuse sequence numbers for other facts, and replicas with equal heads would differ
+forever. A restored counter is too small, so a boot also has a lower bound that comes from the clock
+(`node.security.keys.boot_floor`). If the clock is behind too, other members know the later boot, and the node stops
+(`node.runtime.health`).
 """
 
 import hashlib

@@ -49,7 +49,7 @@ class LocalMember:
         core.changed(core.own, own.state)
 
     def accused(self, boot: Boot, incarnation: int, accuser: NodeId, now: float) -> bool:
-        """Another member holds this node suspect, dead or left. Returns True if that member should get the
+        """Another member considers this node suspect, dead or departed. Returns True if that member should get the
         current Alive.
         """
         own = self._core.own
@@ -72,7 +72,7 @@ class LocalMember:
         if claim.address not in self._addresses:
             reported = core.conflict(own.id, (own.address, claim.address), claim.boot, now)
             if reported and claim.incarnation > own.incarnation:
-                # Refute only when the conflict is reported: two doubles would outbid each other without end.
+                # Refute only when the conflict is reported: two duplicates would outbid each other forever.
                 self._plausible(claim.incarnation)
                 self._refute(claim.incarnation, now)
             return

@@ -11,8 +11,8 @@ from gossip.messages import Ack, Dead, Nack, Ping, PingRequest, Suspect
 
 REPEATS = 4
 """Pings after the probe timeout. A single ping may be lost, and every false suspicion is gossip for the whole
-mesh. With one ping, a thousand members that lose a quarter of their messages accuse more than gossip can carry
-(docs/membership.md).
+mesh. With one ping, a thousand members that lose a quarter of their messages raise more suspicions than gossip can
+carry (docs/membership.md).
 """
 MAX_RELAYS = 1024
 """Probes on behalf of others that may run at once (memberlist's handler queue)."""
@@ -81,7 +81,7 @@ class Prober:
         self.repeat(now)
 
     def repeat(self, now: float) -> None:
-        """Pings again. The pings are spread evenly up to the verdict, even if local health has moved it back."""
+        """Pings again. The pings are spread evenly up to the verdict, even if local health has delayed it."""
         core, probe = self._core, self._probe
         target = None if probe is None else core.table.members.get(probe.target)
         if probe is None or target is None:
@@ -113,7 +113,7 @@ class Prober:
         self._probe = None
 
     def pinged(self, sender: NodeId, address: str, ping: Ping) -> None:
-        """Answers a ping that is meant for this node. If this node suspects the sender or holds it dead, the
+        """Answers a ping that is meant for this node. If this node suspects the sender or considers it dead, the
         answer says so.
         """
         if ping.target == self._core.me:
@@ -157,7 +157,7 @@ class Prober:
         )
 
     def relay_due(self, sequence: int, now: float) -> None:
-        """Sends the Nack when the timer fires first. An interval later it drops the relay, since an Ack would
+        """Sends the Nack the first time the timer fires. An interval later it drops the relay, since an Ack would
         be too late.
         """
         core, relay = self._core, self._relays[sequence]

@@ -50,9 +50,9 @@ from gossip.timers import Timer
 
 LATE = 0.05
 LATE_SHARE = 0.1
-"""A timer that judges others is late if it fires more than 50 ms, or a tenth of its span, after it was due; the
-larger counts. It is then postponed once, because the answer may have arrived while this process was frozen.
-(Measured: 25 of 30 timeouts were false without this rule, none with it.)
+"""A timer that judges others is late if it is overdue by more than 50 ms or a tenth of its span, whichever is larger.
+It is then postponed once, because the answer may have arrived while this process was frozen. (Measured: 25 of 30
+timeouts were false without this rule, none with it.)
 """
 
 JUDGEMENTS = frozenset({"indirect", "verdict", "suspicion"})
@@ -99,7 +99,7 @@ class Swim:
 
     @property
     def health(self) -> int:
-        """Local health: 0 is well, 7 is the worst."""
+        """Local health: 0 is healthy, 7 is the worst."""
         return self._core.health.score
 
     def due(self) -> float | None:
@@ -202,7 +202,7 @@ class Swim:
             self._claims.alive(rumour, sender, now)
 
     def _message(self, sender: NodeId, address: str, message: Message, now: float) -> bool:
-        """Returns True if the sender holds this node suspect, dead or left, and should get its current Alive at
+        """Returns True if the sender considers this node suspect, dead or departed, and should get its current Alive at
         once.
         """
         match message:

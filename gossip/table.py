@@ -55,7 +55,7 @@ class Table:
         return None
 
     def sample(self, count: int, accept: Callable[[Member], bool]) -> list[Member]:
-        """Up to `count` different members, without this node, that `accept` allows. Tries 3n times (memberlist,
+        """Up to `count` distinct members that `accept` allows, excluding this node. Tries 3n times (memberlist,
         kRandomNodes).
         """
         others, chosen = self._others, list[Member]()

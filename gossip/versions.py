@@ -1,7 +1,7 @@
 """Decides which protocol version nodes speak with each other, and states the rules for changing a format.
 
 A node announces the newest and the oldest protocol that it speaks in its metadata (`protocol`, `oldest`). Two
-nodes speak the smaller of their newest versions. A mesh speaks the smallest of all its live members, so a
+nodes speak the smaller of their newest versions. A mesh speaks the smallest among all members that have not left, so a
 rolling upgrade switches to the new protocol when the last node has it. A node that a live member cannot
 understand has to stop.
 
@@ -23,7 +23,7 @@ Rules for changing a format that is sent or stored:
 7.  Rules 1 and 3 also hold on disk. Any other change raises `node.files.FORMAT` or the version in the file's
     header. An older program then refuses the file, says why and changes nothing.
 
-Protocol 1 is the first release. Protocol 2 brought facts in pieces, summaries of old runs, and bundles between nodes.
+Protocol 1 is the first release. Protocol 2 added facts in pieces, summaries of old runs, and bundles between nodes.
 """
 
 from collections.abc import Iterable

@@ -133,7 +133,7 @@ async def _serve(config: Config, token: str | None, *, salvage: bool) -> int:
 
 
 def tell_manager(state: str) -> None:
-    """Tell systemd how the node is, if its unit has `Type=notify`. See sd_notify(3)."""
+    """Tell systemd the node's state, if its unit has `Type=notify`. See sd_notify(3)."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if address.startswith(("/", "@")):
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, contextlib.suppress(OSError):
@@ -168,7 +168,7 @@ def _check_packages() -> None:
 
 
 def set_logging(config: Config) -> None:
-    """Write all logs to standard error as text or JSON, those of other libraries in the same form."""
+    """Write all logs to standard error as text or JSON, including the logs of other libraries."""
     import structlog
 
     level = getattr(logging, config.log.level.upper())

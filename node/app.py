@@ -101,7 +101,7 @@ class App:
         self.quotas = Quotas()
 
     async def start(self) -> Start:
-        """Raises CannotStart, and what the parts raise. What was started is then stopped again."""
+        """Raises CannotStart, or the error of a part. Everything started so far is then stopped again."""
         try:
             return await self._start(self._life)
         except BaseException:
@@ -240,7 +240,7 @@ class App:
     # ---- parts
 
     async def _open(self, life: AsyncExitStack, host: Host, web: Web) -> None:
-        """Answer requests, and start what runs beside them."""
+        """Start answering requests, and start the background tasks."""
         self._background = background = Background()
         life.push_async_callback(background.stop)
         bearers = TokenBearers(host.access)
@@ -248,7 +248,7 @@ class App:
         self.api_token = ApiToken(host.data, token_file, lambda: host.ring.current, bearers)
         life.callback(tokens.remember(web.server.address[1], self.api_token.path))
         await self._serve(host, web)
-        life.push_async_callback(web.server.stop)  # first of all: requests under way need the other parts
+        life.push_async_callback(web.server.stop)  # stopped first: requests in progress need the other parts
         if web.certificate:
             background.run(web.certificate.follow())
         background.run(self.api_token.follow())
@@ -311,7 +311,7 @@ class App:
         yield from filter(None, (self.isolation.warning, self._address.warning))
 
     def _discover(self, start: Start) -> None:
-        """Look for other members: where the user said, where they were before, and on the local network."""
+        """Look for other members: at the given addresses, at their last known ones, and on the local network."""
         rng, background = random.Random(chance.randbits(64)), self._background
         places = [each.join for each in self.roster.entries() if each.join and each.id != self.me]
         former = Formerly(places, rng=rng, wanted=lambda: not self.isolation.met)
@@ -357,7 +357,7 @@ class App:
             self.health.tell()
 
     async def _watch(self) -> None:
-        """Tell gossip how this node is, and stop the node if it must not go on."""
+        """Gossip this node's health, and stop the node if it must not continue."""
         known, told = self.membership, None
         while True:
             if not self._gate.alive or not known.alive:
@@ -415,7 +415,7 @@ def _open_data(config: Config, *, salvage: bool) -> tuple[Secrets, Storage]:
 
 
 def _load(kind: type[C], folder: Path) -> C:
-    """Records that all members hold, from the data directory. Raises BadRoster."""
+    """Load records that all members share from the data directory. Raises BadRoster."""
     return kind.load(folder / kind.file, time.time())
 
 

@@ -1,4 +1,4 @@
-"""Puts the errors of a task in words: one line for each cause, however many shards or records it hit."""
+"""Summarizes the errors of a task: one line for each cause, however many shards or records it hit."""
 
 import re
 from collections.abc import Iterable
@@ -9,7 +9,7 @@ VARIES = re.compile(r"'[^']*'|\"[^\"]*\"|(?<![:/])/[^\s/][^\s:;,]*|\d+(?:[.,]\d+
 
 
 def common_part(error: str) -> str:
-    """The error without what differs between errors of one cause: quoted names, paths, numbers, and the remedy."""
+    """The error without the parts that vary for one cause: quoted names, paths, numbers, and the remedy."""
     return VARIES.sub("…", error).partition("; ")[0]
 
 

@@ -40,10 +40,10 @@ def obstacles(config: Config, join: str | None) -> list[str]:
 
 
 def _require_key(config: Config) -> None:
-    """Only the service gets a credential of systemd, so that is not checked."""
+    """A systemd credential is not checked, because only the service can read it."""
     keys = config.encryption
     if not any(key.startswith("credential:") for key in (keys.key, keys.old_key)):
-        with contextlib.suppress(OSError):  # `require_usable` tells of it
+        with contextlib.suppress(OSError):  # `require_usable` reports it
             DataKeys(config.node.data_dir, keys)
 
 

@@ -1,10 +1,10 @@
-"""The clocks of this machine, for drivers; the cores are told the time."""
+"""The clocks of this machine. Only drivers read them; cores get the time as an argument."""
 
 import time
 
 
 def boottime() -> float:
-    """The clock of all durations, in seconds: it goes on while the machine sleeps."""
+    """The clock for all durations, in seconds. It keeps running while the machine is suspended."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 

@@ -3,7 +3,7 @@
 One process at a time uses a data directory. Its file `format` names the layout (log, roster, keys) and the version
 that last wrote it. A directory without this file has format 1. A version that changes the layout so that older
 versions cannot read it must raise `FORMAT`. An older version then refuses the directory and changes nothing.
-A directory gets the new format when the whole mesh is upgraded, so that a node can go back until then.
+A directory gets the new format when the whole mesh is upgraded, so a node can be downgraded until then.
 """
 
 import fcntl
@@ -20,7 +20,7 @@ FORMAT = 2
 FORMAT_FILE = "format"
 _FORMAT = re.compile(r"format = (?P<format>[1-9][0-9]{0,3})\nversion = (?P<version>[^\n]{1,40})\n")
 RESERVE = 32 << 20
-"""Bytes that stay free for the log of running tasks. On a small disk, a tenth of it."""
+"""Bytes kept free for the log of running tasks. On a small disk, a tenth of the disk."""
 
 
 class CannotStart(Exception):
@@ -82,7 +82,7 @@ class DataDirectory:
 
 
 def _keep_private(path: Path) -> None:
-    """Close the folder to other users, as it may have been made by somebody else: a volume, a service manager. Raises
+    """Close the folder to other users: it may be a volume, or a service manager may have created it. Raises
     CannotStart if other users can write there and this user cannot change it.
     """
     info = path.stat()

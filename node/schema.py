@@ -15,7 +15,7 @@ NAME = Meta(pattern=r"^[a-z0-9-]{1,63}$(?!\n)", title="name")
 Name = Annotated[str, NAME]
 TASK_NAME = Meta(pattern=r"^[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})?$(?!\n)", title="name")
 TaskName = Annotated[str, TASK_NAME]
-"""A task of one of several `sinks` is called NAME.SINK."""
+"""The task for one of several `sinks` is named NAME.SINK."""
 Region = Annotated[str, Meta(pattern=r"^[a-z0-9]{1,9}$(?!\n)")]
 Count = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 
@@ -66,13 +66,13 @@ SHARD_STATES = ("pending", "leased", "running", "succeeded", "failed", "cancelle
 NODE_ROLES = ("api", "collect", "store")
 Role = Literal["viewer", "operator", "admin"]
 ROLES: tuple[Role, ...] = ("viewer", "operator", "admin")
-"""Each may do what those before it may."""
+"""Each role may do everything that the roles before it may."""
 
 
 class RangeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Which part of the data to collect. Required if `mode` is `"range"`."""
 
-    field: Annotated[str, about("The field of a record that the range is about.", "time_hour")]
+    field: Annotated[str, about("The field of a record that the range applies to.", "time_hour")]
     from_: Annotated[Bound, about("Where the range begins. This value is included.", "2013-03-01")] = (
         msgspec.field(name="from")
     )
@@ -86,7 +86,7 @@ class IncrementalSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, 
     A queue and a change stream need no such table.
     """
 
-    field: Annotated[str, about("A field that grows, such as a time of change or an id.", "updated_at")]
+    field: Annotated[str, about("A field that grows, such as a change time or an id.", "updated_at")]
     start: Annotated[
         Bound | None, about("Where the first run begins. By default it reads everything.", "2024-01-01")
     ] = None
@@ -182,7 +182,7 @@ class Expect(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     records: Annotated[
         Annotated[int, Meta(ge=0)] | None,
         about(
-            "The least number of records. A run with fewer fails, and the earlier result stays. `0` allows an empty "
+            "The minimum number of records. A run with fewer fails, and the earlier result stays. `0` allows an empty "
             "result. Without this key, a full run may be empty only if nothing is published yet.",
             1000,
         ),
@@ -193,7 +193,7 @@ class Expect(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     deadline: Annotated[
         Timeout | None,
         about(
-            "How soon after it is due a run must end. It goes before other tasks of its tenant and priority. "
+            "A run must end within this time of being due. It goes before other tasks of its tenant and priority. "
             "A later end raises an alert.",
             "30m",
         ),
@@ -218,7 +218,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
         TaskName | None, about("Your name for the task: lower-case letters, digits, hyphens.", "weather")
     ] = None
     tenant: Annotated[
-        Name, about("The tenant that owns the task. Each tenant has names of its own.", "sales")
+        Name, about("The tenant that owns the task. Each tenant has its own task names.", "sales")
     ] = "default"
     isolated: Annotated[
         bool,
@@ -244,7 +244,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     timezone: Annotated[str, about("The time zone of a cron schedule.", "Europe/Berlin")] = "UTC"
     spread: Annotated[
         Seconds | None,
-        about("Tasks with the same schedule start at different times, each up to so much later.", "10m"),
+        about("Tasks with the same schedule start at different times, delayed by up to this long.", "10m"),
     ] = None
     overlap: Annotated[
         Literal["skip", "queue"],
@@ -260,7 +260,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     on_partition: Annotated[
         Literal["continue", "pause"],
         about(
-            "If the network is cut: `continue` runs on both sides, `pause` only where the majority is.",
+            "In a network partition, `continue` runs on both sides, `pause` only on the majority side.",
             "pause",
         ),
     ] = "continue"
@@ -286,8 +286,8 @@ class NewTask(TaskSpec, kw_only=True, forbid_unknown_fields=True, omit_defaults=
 
 
 class TaskFile(NewTask, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A task as a client creates it. It has either `sink` or `sinks`. For each of its `sinks` it becomes a task of its
-    own, named NAME.SINK.
+    """A task as a client creates it. It has either `sink` or `sinks`. Each of its `sinks` becomes a separate task,
+    named NAME.SINK.
     """
 
     sink: SinkTables = []
@@ -321,7 +321,7 @@ class Anomaly(msgspec.Struct, frozen=True):
 
 
 class Band(msgspec.Struct, frozen=True):
-    """A prediction. Four of five values lie between `low` and `high`."""
+    """A prediction. Four out of five values fall between `low` and `high`."""
 
     low: float
     expected: float
@@ -343,7 +343,7 @@ class Forecast(msgspec.Struct, kw_only=True):
 
 class Run(msgspec.Struct, kw_only=True):
     """One execution of a task. `shards`: how many are in which state. `progress`: 0 to 1. `rate`: records per
-    second. `new_fields`: for each stream, the fields that no run before has found, if the task has the transform
+    second. `new_fields`: for each stream, the fields that no earlier run has found, if the task has the transform
     `schema`.
     """
 
@@ -364,7 +364,7 @@ class Run(msgspec.Struct, kw_only=True):
 
 
 class Pruned(msgspec.Struct):
-    """The runs that are no longer listed. `runs`: how many ended in which state. The sums are of the good ones."""
+    """The runs that are no longer listed. `runs`: how many ended in which state. The sums cover the good runs."""
 
     runs: dict[str, int]
     records: Records
@@ -374,8 +374,8 @@ class Pruned(msgspec.Struct):
 class Task(msgspec.Struct, kw_only=True):
     """A task and its latest run. `reason`: why it is in this state. `warnings`: what its owner should know.
 
-    `lag_s`: the age of a scheduled task's data, in seconds since its last good run began. `late_s`: for how long a run
-    should have been over.
+    `lag_s`: the age of a scheduled task's data, in seconds since its last good run began. `late_s`: seconds by which a
+    run is overdue.
     """
 
     id: str
@@ -404,10 +404,10 @@ class Task(msgspec.Struct, kw_only=True):
 class SubmitPlan(msgspec.Struct, kw_only=True):
     """What a submit would do.
 
-    `does`: "create" a task, "run" the task that has this name, "nothing" if that task goes on by itself, or "refuse" if
+    `does`: "create" a task, "run" the task that has this name, "nothing" if that task continues anyway, or "refuse" if
     it has another spec; to change it, replace it. `task`: its id. `changes`: JSON pointer -> [value now, new value].
-    `runs_at`: when it runs first, null: at once. `ranges`: what is missing of the range. `since`: where an incremental
-    run begins. `sinks`: where the records go.
+    `runs_at`: when it runs first, null: at once. `ranges`: the missing parts of the range. `since`: where an
+    incremental run begins. `sinks`: where the records go.
     """
 
     name: str | None
@@ -473,7 +473,7 @@ class Secret(msgspec.Struct, kw_only=True):
 
 
 class SecretChange(msgspec.Struct, kw_only=True):
-    """Which nodes have stored or deleted a secret. `failed`: name of a node -> why it has not."""
+    """Which nodes have stored or deleted a secret. `failed`: node name -> why it failed there."""
 
     name: str
     nodes: list[str]
@@ -493,7 +493,7 @@ class Page(msgspec.Struct, kw_only=True):
 
 
 class ProblemItem(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """One mistake in a request. `pointer`: a JSON pointer into the body. `value`: "***" for secrets.
+    """One error in a request. `pointer`: a JSON pointer into the body. `value`: "***" for secrets.
     `remedy`: what to do.
     """
 
@@ -537,7 +537,7 @@ class BatchAnswer(msgspec.Struct, kw_only=True):
 class Drain(msgspec.Struct, kw_only=True):
     """How far a node has been emptied.
 
-    `total`: slots of which it holds a copy. `slots`: slots that it still has to hand over. `copies`: copies
+    `total`: slots that it holds a copy of. `slots`: slots that it still has to hand over. `copies`: copies
     that other nodes do not fully have on disk yet. `running`: jobs that still run. `voting`: locks still
     count the node as a voter. `waits_for`: names of dead nodes that should receive copies. `problem`: why the
     drain cannot continue. `done`: the node can be stopped.
@@ -558,7 +558,7 @@ class Node(msgspec.Struct, kw_only=True):
 
     `load`: `cpu` (0 to 1), `rss` (bytes), `running`, `queued`, `tasks_per_s`, `records_per_s`, `refused`
     (connections and messages turned away) and `replica_lag_p99` (seconds until another node has a write on
-    disk). `slots`: slots that it stewards now. `weight`: its share of the slots, beside that of others.
+    disk). `slots`: slots that it stewards now. `weight`: its share of the slots, relative to other nodes.
     `reason`: why it is not ready. `draining`: it is being emptied; `drain` says how far, if the node answered.
     """
 
@@ -599,7 +599,7 @@ HealthState = Literal["good", "impaired", "failing"]
 
 
 class MeshHealth(msgspec.Struct, kw_only=True):
-    """How the mesh is. `impaired`: work continues, but something needs an operator. `failing`: some tasks cannot
+    """The health of the mesh. `impaired`: work continues, but something needs an operator. `failing`: some tasks cannot
     continue. `summary`: the same as a sentence.
     """
 
@@ -621,7 +621,7 @@ MOST_BEHIND = 10
 
 
 class TaskLag(msgspec.Struct, kw_only=True, order=True):
-    """One of the ten scheduled tasks that are latest, or else have the oldest data. See the fields of a task."""
+    """One of the ten scheduled tasks that are most overdue, or else have the oldest data. See the fields of a task."""
 
     late_s: float
     lag_s: float
@@ -632,7 +632,7 @@ class TaskLag(msgspec.Struct, kw_only=True, order=True):
 class Cluster(msgspec.Struct, kw_only=True):
     """The mesh as the answering node sees it. `warnings`: the concerns of its health, as sentences.
 
-    `tenant`: that of your token. All numbers are then those of this tenant.
+    `tenant`: your token's tenant. If it is set, all numbers cover only this tenant.
     """
 
     id: str
@@ -650,7 +650,9 @@ class Cluster(msgspec.Struct, kw_only=True):
 
 
 class MeshOverview(Cluster, kw_only=True):
-    """The mesh now and before. `history`: records a second of all nodes, oldest first, every `history_step` seconds."""
+    """The mesh and its recent past. `history`: records per second on all nodes together, oldest first, one value every
+    `history_step` seconds.
+    """
 
     behind: list[TaskLag] = []
     history: list[float]
@@ -689,7 +691,7 @@ class FailureGroup(msgspec.Struct, kw_only=True):
 
 
 class Failures(msgspec.Struct, kw_only=True):
-    """The causes of failures, that of the most tasks first. `more`: there are too many tasks to look at all."""
+    """The causes of failures, the most common first. `more`: there were too many tasks to check them all."""
 
     groups: list[FailureGroup]
     more: bool = False
@@ -714,7 +716,7 @@ class DeadLetterItem(msgspec.Struct, kw_only=True):
 
 
 class Coverage(msgspec.Struct, kw_only=True):
-    """What has been collected of a range, in values of the field. Ranges are half-open and sorted.
+    """How much of a range has been collected, in values of the field. Ranges are half-open and sorted.
 
     `wanted`: the range of the task. `gaps`: the parts of it that are missing. `overlaps`: parts collected
     more than once.
@@ -825,10 +827,10 @@ Most = Annotated[int, Meta(ge=0, le=1 << 60)]
 
 
 class TenantPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What a tenant may use. `weight`: its share of a busy mesh, beside the weights of the others.
+    """What a tenant may use. `weight`: its share of a busy mesh, relative to the other tenants.
 
     Quotas, null for no limit. `tasks`: tasks that have not ended. `running`: shards that run at once. `submit_rate`:
-    new tasks a second. `records_per_day`, `bytes_per_day`: read since midnight, UTC. `storage`: bytes in its folder.
+    new tasks per second. `records_per_day`, `bytes_per_day`: read since midnight, UTC. `storage`: bytes in its folder.
 
     `roots`, `networks`, `secrets`: what its tasks may use besides its own folder, public addresses and its own secrets.
     """
@@ -861,7 +863,7 @@ class Tenant(msgspec.Struct, kw_only=True):
 class AccessToken(msgspec.Struct, kw_only=True):
     """A token with which programs and people use the API, without its secret.
 
-    `tenant`: null for a token of the whole mesh.
+    `tenant`: null for a token for the whole mesh.
     `expires_at`: null if it never expires. `last_used_at`: to the minute; null if it was never used.
     """
 
@@ -885,8 +887,8 @@ class AuditEntry(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A request that changed something, or that was refused because of its token or role.
 
     `node`: the name of the node that answered. `who`: the name of the token; absent: no valid one. `on`: what the
-    operation was about. `status`: that of the answer. `skipped`: refused logins before this entry that were not
-    recorded. `tenant`: that of the token. `changes`: JSON pointer -> [value before, value after].
+    operation was about. `status`: the HTTP status of the answer. `skipped`: refused logins before this entry that were
+    not recorded. `tenant`: the token's tenant. `changes`: JSON pointer -> [value before, value after].
     """
 
     at: str
@@ -909,7 +911,7 @@ class Audit(msgspec.Struct, kw_only=True):
 
 
 class AuditCheck(msgspec.Struct, kw_only=True):
-    """Whether the audit log of a node is as it was written. `sound`: null if the node did not answer."""
+    """Whether the audit log of a node is intact. `sound`: null if the node did not answer."""
 
     node: str
     sound: bool | None
@@ -918,7 +920,7 @@ class AuditCheck(msgspec.Struct, kw_only=True):
 
 
 class SessionCode(msgspec.Struct, kw_only=True):
-    """A code with which a browser gets in once. `expires_in`: seconds."""
+    """A single-use code that signs a browser in. `expires_in`: seconds."""
 
     code: str
     expires_in: float
@@ -967,7 +969,7 @@ class Event(msgspec.Struct, kw_only=True, frozen=True):
 
 
 class Deletion(msgspec.Struct, kw_only=True):
-    """What retention or an erasure has deleted of one task, or of the `tasks` of one bulk submit.
+    """What retention or an erasure has deleted from one task, or from the `tasks` of one bulk submit.
 
     Without a task: `audit` entries of the tenant. `plan`: it was only counted.
     `problem`: why some of it may still be there.

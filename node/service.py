@@ -1,8 +1,8 @@
-"""What a capability of a node is: a `Service`. What it gets of its node: a `Host`.
+"""Defines `Service`, one capability of a node, and `Host`, the parts of the node that a service can use.
 
 To add a capability, make a folder in `node/services`, write a subclass of `Service` there, and add it to `SERVICES` in
-`node/services/__init__.py`. Services do not import each other. They meet at the host's events, in the calls between
-nodes, and through what each offers below.
+`node/services/__init__.py`. Services do not import each other. They interact through the host's events, calls between
+nodes, and the attributes of `Service`.
 """
 
 import asyncio
@@ -66,7 +66,7 @@ class Metric(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Host:
-    """`data`: the data directory. `services`: all services of this node. `notices`: what an operator should know of
+    """`data`: the data directory. `services`: all services of this node. `notices`: what an operator should know about
     this node's place in the network.
     """
 
@@ -91,7 +91,7 @@ class Host:
     commons: Mapping[type[Commons[Any]], Commons[Any]]
     rules: NetworkRules
     refused: Callable[[], int]
-    """How many connections and messages of strangers were refused."""
+    """How many connections and messages from outsiders were refused."""
     notices: Callable[[], Iterable[str]]
     plugin_counts: Callable[[], Mapping[str, Mapping[str, int]]]
     """Plugin -> what it counts -> the sum since this node started."""
@@ -117,7 +117,7 @@ class Service:
     `routes`: its HTTP operations. `parts`: the objects that its handlers get with `part(request, Type)`.
     `settings`: its keys in the settings of the mesh. It reads their values from `host.settings`.
     `commons`: its kinds of records that all members hold. It gets them from `host.shared`.
-    `calls`: name -> what other nodes may ask of this node; the names are wire format.
+    `calls`: name -> an operation that other nodes may call; the names are part of the wire format.
     `guards`: may refuse any HTTP request. `witnesses`: see each answer. `checks`: may refuse a submit.
     """
 
@@ -134,7 +134,7 @@ class Service:
         self.host = host
 
     async def metrics(self) -> Iterable[Metric]:
-        """What `GET /metrics` tells of it."""
+        """This service's metrics for `GET /metrics`."""
         return ()
 
     def warnings(self) -> Iterable[str]:
@@ -142,7 +142,7 @@ class Service:
         return ()
 
     async def run(self) -> None:
-        """Work beside the requests. Cancelled when the node stops; a failure is logged."""
+        """The service's background work. Cancelled when the node stops; a failure is logged."""
 
 
 def make_services(kinds: Iterable[type[Service]], host: Host) -> None:
@@ -159,7 +159,7 @@ def make_services(kinds: Iterable[type[Service]], host: Host) -> None:
 
 
 class Background:
-    """Coroutines that run until `stop`. A coroutine that ends is no failure; if it raises, that is logged."""
+    """Coroutines that run until `stop`. A coroutine may end earlier; if it raises, the error is logged."""
 
     def __init__(self) -> None:
         self._tasks: list[asyncio.Task[Any]] = []

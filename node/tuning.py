@@ -5,8 +5,8 @@ import resource
 import sys
 
 LEAST_FILES = 128
-"""Open files for a node with a few members, half of them in reserve. With many members, or strangers at its
-ports, a node needs thousands.
+"""Open files for a node with a few members, half of them in reserve. With many members, or outsiders at its ports, a
+node needs thousands.
 """
 
 
@@ -18,7 +18,7 @@ def require_files() -> None:
     if limit != resource.RLIM_INFINITY and limit < LEAST_FILES:
         raise CannotStart(
             f"this process can open {limit} files (ulimit -Hn), but a node needs at least {LEAST_FILES}, or 8192 "
-            "if strangers can reach its ports: raise the limit (LimitNOFILE in its systemd unit)"
+            "if outsiders can reach its ports: raise the limit (LimitNOFILE in its systemd unit)"
         )
 
 
@@ -34,7 +34,7 @@ def tune_interpreter() -> None:
 
 
 def freeze_loaded() -> None:
-    """Exempt all present objects from later garbage collections. Call this once everything is loaded.
+    """Exempt all existing objects from later garbage collections. Call this once everything is loaded.
 
     Do not collect first: that frees only about 3,000 objects, and holds up the first answers for 60 to 100 ms.
     """

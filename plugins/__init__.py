@@ -9,7 +9,7 @@
     digits     reads and writes JSON without losing digits of numbers
     selection  chooses the records of a range or after a cursor, and counts the others
     erasure    says which stored records a sink is to delete
-    tree       opens files below a root, so that no link leads out of it
+    tree       opens files below a root, without following links out of it
     net        decides which network addresses plugins may connect to
     messages   reads a message of a queue as a record
     steps      keeps the batches of a sink until the next commit
@@ -18,12 +18,12 @@
     bridges/   collectors and sinks that run other programs: Singer, Airbyte, JSON lines
     files/     collectors and sinks for CSV, JSON, Parquet and other files
     http/      a collector for REST APIs, and a sink for webhooks
-    starter/   what `collect plugins new` writes
+    starter/   the template for `collect plugins new`
     sql/       collectors and a sink for MySQL, MariaDB, PostgreSQL and SQLite
     transforms/  change records on their way from source to sink
     web/       collectors for web sites and feeds
     mongodb/, rabbitmq/, redis/
-               collectors and sinks for these
+               collectors and sinks for these three systems
 
 A run has three steps. The collector plans it as shards. Each shard is collected in batches, and the sink commits
 the records of a batch together with the shard's position. When all shards are done, the sink publishes the run.

@@ -5,30 +5,30 @@ also reads the class attributes below. Only `Options` is required.
 
     Options   a msgspec.Struct subclass (kw_only, forbid_unknown_fields) that declares the plugin's options
     version   str; default: the version of the package that contains the plugin
-    modes     frozenset. Of a collector: its collection modes ("full", "incremental", "range"), default {"full"}.
-              Of a sink: its write modes ("upsert", "append", "replace"), default {"append"}
-    effect    an `Effect`. Every sink needs it. Of a collector, default EXACTLY_ONCE; without `replays` AT_LEAST_ONCE
+    modes     frozenset. For a collector: its collection modes ("full", "incremental", "range"), default {"full"}.
+              For a sink: its write modes ("upsert", "append", "replace"), default {"append"}
+    effect    an `Effect`. Required for sinks. Collectors default to EXACTLY_ONCE, or to AT_LEAST_ONCE if
+              `replays` is False
     sharded   bool, default True. False: a run is always one shard with key "0", no start and no end, so the
               shard may run before its plan is recorded. A range run is always planned first, because the plan
               says which part of the range each shard covers
-    continues bool, default False. True: each run goes on where the last one ended, with no field as a cursor: in mode
-              "incremental" without the table [incremental]. See `Since`. Needs `sharded = False`
-    replays   bool, default True. False: the source gives each record once, as a queue does. Needs `acknowledge`, and a
-              position that never comes again, so that no sink takes new records for records that it has
-    steady    bool, default True. False: a second reading may cut the source into other batches, for example by time.
+    continues bool, default False. True: each run continues where the last one ended, with no cursor field. The task
+              uses mode "incremental" without an [incremental] table. See `Since`. Needs `sharded = False`
+    replays   bool, default True. False: the source gives each record once, as a queue does. Needs `acknowledge`.
+              Positions must never repeat, or a sink would mistake new records for stored ones
+    steady    bool, default True. False: a second read may produce different batches, for example if they are timed.
               After a crash the shard then continues at the position of its sinks, without reading the last
               commit again
     inline    bool, default False. True: shards may run on the node's event loop, so the plugin must be cheap or
               purely asynchronous. False: shards run in worker processes
     budgeted  bool, default False. True: the collector itself awaits `context.budget` before each request.
-              False: the pipeline spends the rate limit, one unit a record
-    harmless  frozenset of the options of a collector or transform that change how it works, not what comes out of the
-              same records: time-outs, credentials. When the user changes only these, the task keeps its cursor and its
-              records
+              False: the pipeline spends the rate limit, one unit per record
+    harmless  frozenset of the options of a collector or transform that affect how it works but not its output, such
+              as time-outs and credentials. When the user changes only these, the task keeps its cursor and its records
     paths     staticmethod(options) -> tuple of the "root:relative" paths that the plugin reads or writes
     hosts     staticmethod(options) -> iterable of the URLs or hosts that the plugin connects to. A secret that is bound
               to hosts goes only to a plugin that connects to no others. Default: all options named url, host or
-              endpoint, also with a word before it (token_url), and in tables within the options
+              endpoint, including prefixed names such as token_url and options in nested tables
     origin    staticmethod(options, field) -> str, for transforms that rename or drop fields: the name that a field had
               before, "" if it was not there. Raises LookupError if no record has the field afterwards; the text is the
               reason, such as "a transform drops". The node calls it at submit, to check the fields that a sink needs
@@ -37,7 +37,7 @@ also reads the class attributes below. Only `Options` is required.
 
 Positions. A `Position` is any JSON value. Only the collector that made it can interpret and order it. `None`
 means "nothing yet". A batch covers the source positions `(start, end]`. Consecutive batches of a shard chain:
-`next.start == previous.end`. The sink's committed position decides how far a shard is.
+`next.start == previous.end`. The sink's committed position determines the shard's progress.
 
 Exactly once. `Sink.commit(expected, to)` is a compare-and-set on the shard's position, atomic with the data
 written since the last commit. If the position is no longer `expected`, another executor has worked on the same
@@ -70,7 +70,7 @@ MODES = frozenset({"full", "incremental", "range"})
 
 
 class Effect(enum.Enum):
-    """How often a sink stores a record, or a collector gives it, also if nodes die."""
+    """How often a sink stores a record, or a collector delivers it, even if nodes die."""
 
     EXACTLY_ONCE = "exactly once"
     AT_LEAST_ONCE = "at least once"
@@ -89,8 +89,8 @@ class CollectError(Exception):
 class Retryable(CollectError):
     """A temporary failure. The shard is retried after `after` seconds, or else as the task's retry policy says.
 
-    `patience`: the source is not broken, it asks to come back later. The shard is then retried until it has made no
-    progress for that many seconds, however many attempts this takes.
+    `patience`: the source is working but asks the caller to come back later. The shard is then retried until it has
+    made no progress for that many seconds, however many attempts this takes.
     """
 
     code = "retryable"
@@ -126,7 +126,7 @@ class RecordError(CollectError):
 
 
 class PositionMoved(CollectError):
-    """A commit expected another position than the sink has. Nothing was stored. `position`: the sink's position."""
+    """The sink is not at the position that the commit expected. Nothing was stored. `position`: the sink's position."""
 
     code = "position-moved"
 
@@ -147,8 +147,8 @@ class Dropped(msgspec.Struct, frozen=True, array_like=True):
     """Source records that the collector left out of a batch.
 
     `reason`: a short phrase that stays the same, such as "no value in 'day'". `example`: a value that shows why.
-    `expected`: the task asked for this, for example with the bounds of its range. If a run has no record at all but
-    unexpected drops, it fails and shows the reason, and nothing is published.
+    `expected`: the task asked for this, for example with the bounds of its range. If a run has unexpected drops and no
+    records, it fails and shows the reason, and nothing is published.
     """
 
     reason: str
@@ -190,7 +190,7 @@ class Range(msgspec.Struct, frozen=True, kw_only=True):
 class Since(msgspec.Struct, frozen=True):
     """The lower bound of an incremental run: `field` > `value`, or >= if `inclusive`. `value` None: everything.
 
-    `keyed`: every sink recognises records by a key, so no harm is done if one is collected again.
+    `keyed`: every sink recognises records by a key, so collecting a record again is harmless.
 
     For a collector that `continues`, `field` is "" and `value` is the position at which the last run ended.
     """
@@ -224,7 +224,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     range that are still missing; plan shards for these only. `hints`: `shards` (int, the desired number of
     shards), `record_bytes` (mean record size in past runs).
 
-    `notes`: what the published runs before have noted about the source (see `Collector`), the latest for each name.
+    `notes`: what earlier published runs have noted about the source (see `Collector`), the latest for each name.
     If there are any, an empty `ranges` means that no part is missing.
     """
 
@@ -300,7 +300,7 @@ class Roots(Protocol):
         ...
 
     def tree(self, path: str) -> tuple[Tree, str]:
-        """The folder of the root, and the path in it. Opens files and folders so that no link leads out of the root.
+        """The folder of the root, and the path in it. The tree never follows a link out of the root.
 
         Raises Permanent (code "path") if the root is unknown.
         """
@@ -314,13 +314,13 @@ class Metrics(Protocol):
 
 
 class RaiseAlert(Protocol):
-    """Tells the operators of something, while the run goes on. The alert is resolved an hour after the last call."""
+    """Alerts the operators while the run continues. The alert is resolved an hour after the last call."""
 
     async def __call__(self, text: str, *, critical: bool = False) -> None: ...
 
 
 async def _no_alert(text: str, *, critical: bool = False) -> None:
-    """Only a node has receivers."""
+    """Does nothing: only a node has alert receivers."""
 
 
 class Budget(Protocol):
@@ -342,14 +342,14 @@ class Network(Protocol):
         """Call it before you connect. Raises Permanent (code "network") if the rules refuse an address of the host, and
         Retryable (code "unreachable") if the host has none.
 
-        Connect to one of the returned addresses: the next look-up of the name may give others. `plugins.net.address_of`
-        chooses one.
+        Connect to one of the returned addresses: the next look-up of the name may return different ones.
+        `plugins.net.address_of` chooses one.
         """
         ...
 
 
 class Settings(Protocol):
-    """What admins give this plugin with `collect config set plugins.PLUGIN.NAME VALUE`. Only a node has settings."""
+    """Values that admins set with `collect config set plugins.PLUGIN.NAME VALUE`. Only a node has settings."""
 
     async def get(self, name: str) -> Any:
         """The JSON value, or None."""
@@ -419,7 +419,7 @@ class Cache(Protocol):
     contain credentials, because only its hash is stored. After a `put` other nodes may see the old value for a minute.
 
     `durable`: the entry is written to the disks of up to three nodes, and ordinary entries do not displace it. Never
-    give its key another value. Only then can a call fail, with Retryable (code "cache").
+    store a different value under its key. Only durable calls can fail, with Retryable (code "cache").
     """
 
     async def get(self, kind: str, keys: Sequence[str], *, durable: bool = False) -> dict[str, bytes]:
@@ -474,8 +474,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     rules for other connections; None: no rules. `locks`: named locks; None if the host has none. `clock`: returns
     seconds since the epoch. `log(event, **fields)`: writes a structured log line.
     `isolated`: the task belongs to a tenant that must reach nothing but `roots`, `http` and `network`.
-    `permit`: for the source of a task with a `rate_key`. Send each request within `async with context.permit()` to
-    keep to the concurrency of the target. It takes from `budget` by itself.
+    `permit`: for the source of a task with a `rate_key`. Send each request inside `async with context.permit()` to
+    respect the target's concurrency limit. The permit takes from `budget` automatically.
     """
 
     options: Any

@@ -30,8 +30,8 @@ class BenchOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With no records the task does nothing, which measures the cost of a task itself."""
 
     records: Annotated[Count, about("How many records to make.", 1000)] = 0
-    record_bytes: Annotated[Count, about("About how many bytes each has.", 200)] = 92
-    columns: Annotated[int, about("How many columns each has.", 3, ge=1, le=1000)] = 19
+    record_bytes: Annotated[Count, about("The approximate size of each record in bytes.", 200)] = 92
+    columns: Annotated[int, about("The number of columns in each record.", 3, ge=1, le=1000)] = 19
     payload: Annotated[str, about("Any text. It has no effect.", "x")] = ""
 
 

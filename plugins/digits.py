@@ -1,4 +1,4 @@
-"""JSON that keeps all digits of its numbers. A number that no float holds is a `decimal.Decimal`."""
+"""JSON that keeps all digits of its numbers. A number too precise for a float is a `decimal.Decimal`."""
 
 from decimal import Decimal
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 EXACT = 15
-"""Digits that every float holds."""
+"""The number of digits that a float always preserves."""
 _DIGITS = bytes(ord("0") if chr(letter) in "0123456789." else ord(" ") for letter in range(256))
 _LONG = b"0" * (EXACT + 2)
 
@@ -21,7 +21,7 @@ def text_of(value: Any) -> str:
 
 
 def are_many(data: bytes) -> bool:
-    """Whether a number in this JSON may have too many digits for a float. Only then is `exact` worth its time."""
+    """Whether a number in this JSON may have too many digits for a float. Only then is `exact` worth calling."""
     return _LONG in data.translate(_DIGITS)
 
 

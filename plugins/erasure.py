@@ -1,4 +1,4 @@
-"""Which stored records a sink is to delete: those of a person, or those that are too old."""
+"""Selects the stored records that a sink must delete: a person's records, or expired ones."""
 
 import datetime as dt
 from typing import Any
@@ -10,7 +10,7 @@ from plugins.digits import text_of
 
 
 class Erasure(msgspec.Struct, frozen=True, kw_only=True):
-    """The records of `task` whose `field` has one of the `values`, or is a time that lies `before` an instant.
+    """The records of `task` whose `field` has one of the `values`, or is a time earlier than `before`.
 
     Values are compared as exact text: "7" finds 7, but not "007". `before`: RFC 3339 in UTC. `plan`: only count.
     """
@@ -22,7 +22,7 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     plan: bool = False
 
     def matches(self, value: Any) -> bool:
-        """`value`: that of the field in a record."""
+        """Whether a record with this value in `field` must be erased."""
         if isinstance(value, dt.date):
             value = value.isoformat()
         if not self.before:
@@ -32,5 +32,5 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def day(self) -> str:
-        """For stores that compare times as text. A smaller text lies `before`, in whatever zone it is written."""
+        """For stores that compare times as text. Any text below this is earlier than `before`, in any time zone."""
         return str(dt.date.fromisoformat(self.before[:10]) - dt.timedelta(days=1))

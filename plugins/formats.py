@@ -53,7 +53,7 @@ _SAMPLE = 1000
 
 
 class Layout(NamedTuple):
-    """How the values of a field are written. `name`: as a task names it. `read`: the sort key of a value, or None."""
+    """How the values of a field are written. `name`: its name in a task. `read`: the sort key of a value, or None."""
 
     name: str
     read: Callable[[Any], Key | None]
@@ -72,7 +72,7 @@ class Ambiguous(ValueError):
 
 
 def layout(name: str) -> Layout:
-    """The layout that a task names. Raises ValueError if there is none of this name."""
+    """The layout that a task names. Raises ValueError if the name is invalid."""
     if name in (COMMA, POINT):
         return Layout(name, functools.partial(_number, pattern=_COMMA if name == COMMA else _POINT))
     if name in EPOCHS:
@@ -88,7 +88,7 @@ def check_layouts(named: Mapping[str, str]) -> None:
         except ValueError as error:
             raise InvalidOption(
                 "formats",
-                f"{field}: {name!r} is no format: {error}",
+                f"{field}: {name!r} is not a format: {error}",
                 allowed='"%d.%m.%Y", "epoch", "1.234,5" and others',
             ) from None
 
@@ -96,9 +96,9 @@ def check_layouts(named: Mapping[str, str]) -> None:
 def recognise(values: Iterable[Any], domain: int | None) -> Layout | None:
     """The layout in which most values of a sample are written.
 
-    `domain`: that of the bounds they are compared with. Without bounds, or if these are text, values that are not
-    text stay as they are. None: the values are in standard form, or in no known layout. Raises Ambiguous if they fit
-    several.
+    `domain`: the domain of the bounds that they are compared with. With no bounds or text bounds, a layout is chosen
+    only if most values are text. None: the values are in standard form, or in no known layout. Raises Ambiguous if they
+    fit several.
     """
     sample = _sample(values)
     if domain in (NUMBER, INSTANT):
@@ -167,7 +167,7 @@ def _instant(value: Any, *, pattern: re.Pattern[str]) -> Key | None:
 
 @functools.lru_cache(maxsize=4096)
 def _days(year: str, month: str, day: str) -> int | None:
-    """Days since 1970-01-01. Of two digits, 69 is 1969 and 68 is 2068, as in POSIX."""
+    """Days since 1970-01-01. Two-digit years follow POSIX: 69 is 1969 and 68 is 2068."""
     full = int(year) if len(year) == 4 else int(year) + (1900 if year >= "69" else 2000)
     number = int(month) if month.isdigit() else _MONTHS.get(month[:3].lower(), 0)
     try:
@@ -192,7 +192,7 @@ def _offset(zone: str) -> int:
 
 
 def _since_epoch(value: Any, *, unit: int) -> Key | None:
-    """Only numbers that lie in the years 1973 to 2286 in this unit, so that a sample shows which unit it is."""
+    """Accepts only times from 1973 to 2286 in this unit, so that a sample reveals its unit."""
     key = parse(value)
     if key is None or key[0] != NUMBER or not 10**17 <= key[1] * unit < 10**19:
         return None

@@ -15,7 +15,7 @@ REMEDY = (
 
 
 def addresses(options: msgspec.Struct) -> Iterator[str]:
-    """The texts in all options named url, host or endpoint, or for example token_url; also in tables below."""
+    """The values of all options named url, host or endpoint, including names like token_url and nested tables."""
     for field in msgspec.structs.fields(options):
         value = getattr(options, field.name)
         for item in value if isinstance(value, list | tuple) else [value]:
@@ -38,7 +38,7 @@ def hosts_in(address: str) -> list[str]:
 
 
 def _plain(host: str) -> str:
-    """Without a port. A text that is no host stays as it is, so that it equals no host."""
+    """The host without its port. Invalid text is returned unchanged, so that it matches no host."""
     from yarl import URL
 
     try:

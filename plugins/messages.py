@@ -17,7 +17,7 @@ _decode_exactly = msgspec.json.Decoder(Record, float_hook=exact).decode
 
 
 def read(body: bytes, form: str) -> Record | Rejected:
-    """The record, or why there is none. `form`: a `Format`."""
+    """The record, or the reason why the message is unreadable. `form`: a `Format`."""
     try:
         if form == "text":
             return {"text": body.decode()}

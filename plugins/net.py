@@ -67,7 +67,7 @@ _REFUSED: tuple[tuple[Network, str], ...] = tuple(
     )
 )
 _CERTIFICATE = re.compile(r"certificate verify failed: ([^(]+)|InvalidCertificate\(\s*(\w+)")
-"""The reason in the errors of Python, and in those of Rust."""
+"""Finds the reason in certificate errors from Python and from Rust."""
 _SYSTEM = "let the system of the node trust the authority that has signed it"
 _OWN_AUTHORITY = (
     "if an authority of your own has signed it, name the authority's certificate in [network] ca_file in "
@@ -80,7 +80,7 @@ class NetworkRules:
     """The rules of `[network]`. Raises ValueError for an invalid network.
 
     `allow`, `deny`: CIDR networks. `proxy`: the URL of an HTTP proxy; "" for none. `no_proxy`: domains that are reached
-    without it. `ca_file`: certificates to trust besides those of the system. `arguments`: to make equal rules in
+    without it. `ca_file`: certificates to trust besides those of the system. `arguments`: recreates these rules in
     another process.
     """
 
@@ -147,7 +147,7 @@ class NetworkRules:
         )
 
     async def check_host(self, host: str, port: int) -> list[str]:
-        """For plugins that connect by themselves; see `plugins.api.Network`.
+        """For plugins that open their own connections; see `plugins.api.Network`.
 
         A driver may take any address, so all addresses must be allowed.
         """
@@ -164,7 +164,7 @@ class NetworkRules:
 
 
 async def address_of(network: api.Network | None, host: str, port: int) -> str:
-    """What to give a driver in place of the name: a checked address. Of several, the first that takes a connection."""
+    """A checked address to give a driver in place of the name. With several, picks the first that connects."""
     if network is None:
         return host
     *others, last = await network.check_host(host, port)
@@ -191,9 +191,9 @@ def _any(forms: Iterable[Address], networks: Iterable[Network]) -> bool:
 
 
 def certificate_error(server: str, error: object, remedy: str = _SYSTEM) -> Permanent | None:
-    """What to tell the user if a server is refused because of its certificate. None: that is not the reason.
+    """What to tell the user if a server is refused because of its certificate. None: the error has another cause.
 
-    `error`: of any driver. `remedy`: if the certificate has not expired.
+    `error`: an error from any driver. `remedy`: shown unless the certificate has expired.
     """
     match = _CERTIFICATE.search(str(error))
     if match is None:
@@ -205,7 +205,7 @@ def certificate_error(server: str, error: object, remedy: str = _SYSTEM) -> Perm
 
 
 def no_connection(request: str, error: Exception) -> CollectError:
-    """Why a request over HTTP had no answer, and what to check."""
+    """Why an HTTP request got no response, and what to check."""
     untrusted = certificate_error(request, error, _OWN_AUTHORITY)
     return untrusted or Retryable(f"{request}: {_reason(error)}", code="connection")
 

@@ -55,7 +55,7 @@ def about(description: str, *examples: Any, **bounds: Any) -> msgspec.Meta:
 Idle = Annotated[
     Annotated[float, msgspec.Meta(gt=0)] | Literal["never"],
     about(
-        "End the run after so many seconds without a new record. `never`: go on until the task is stopped.",
+        "End the run after this many seconds without a new record. `never`: run until the task is stopped.",
         60,
     ),
 ]
@@ -102,7 +102,7 @@ def needs(field: str, module: str, extra: str) -> None:
 
 
 def check_url(field: str, url: str, schemes: Iterable[str], example: str) -> SplitResult:
-    """The parts of a server's URL. Raises InvalidOption if it is none, or if it contains a password."""
+    """The parts of a server's URL. Raises InvalidOption if the URL is invalid or contains a password."""
     parts = urlsplit(url)
     user, _, host = parts.netloc.rpartition("@")
     if parts.scheme not in schemes or not host:
@@ -122,10 +122,9 @@ _CREDENTIAL = re.compile(
 
 
 def check_driver_url(url: str, schemes: Iterable[str], example: str) -> SplitResult:
-    """As `check_url`, for a URL that a driver gets as it is.
+    """Like `check_url`, for a URL that is passed to a driver unchanged.
 
-    Drivers have options with which they read any key file, or sign in as the machine. A socket file would pass by the
-    rules for the network.
+    Driver options could read any key file, or sign in as the machine. A socket file would bypass the network rules.
     """
     parts = check_url("url", url, schemes, example)
     if not parts.hostname or "/" in unquote(parts.netloc.rpartition("@")[2]):
@@ -229,8 +228,8 @@ def _convert(kind: type[Options], data: Mapping[str, Any], secret: Callable[[str
 
 @functools.lru_cache(maxsize=256)
 def _secret_paths(kind: Any) -> tuple[tuple[Path, bool | None], ...]:
-    """The paths of the secrets in a type, each with whether plain text is refused there; None: they are anywhere
-    below.
+    """The paths of the secrets in a type, each with a flag. True: plain text is refused there. None: secrets may appear
+    at any depth below the path.
     """
     return tuple(_find_secrets(kind, ()))
 

@@ -8,7 +8,7 @@ Domains. A value belongs to one of three domains, decided by the value alone:
     text       all other strings, except ""
 
 Spaces around instants and numbers are ignored. Null, "", booleans, lists and objects are in no domain. So CSV text
-compares by its meaning: `"9" < "10"`, and on one day `"10:00+02:00" < "09:00Z"`.
+compares by meaning: `"9" < "10"`, and on one day `"10:00+02:00" < "09:00Z"`.
 
 Order. All values share one total order: text, then numbers, then instants. So a cursor never stops at a mark for a
 missing value: `"NA"` is below every number and every instant. A range takes only values in the domain of its bounds,
@@ -17,10 +17,10 @@ so `"NA"` and "" are outside a range of numbers. If the bounds or the cursor are
 Cursors. The highest value that a run found becomes the cursor of the next incremental run. `High` follows that value
 batch by batch, and `cursor_after` combines the highest values of all shards.
 
-In a column of text some values look like numbers. Of 100,000 ids with 24 hexadecimal digits, one or two do
+In a column of text some values look like numbers. About one or two in 100,000 ids of 24 hexadecimal digits do
 (`123...9e4`). If such an id became the cursor as a number, the later ids would be in another domain and never be
-read. So all strings count as text in two cases: the previous cursor was text, or text values are many (MANY) and the
-majority of a first run. A text cursor that looks like a number or an instant is written `{"text": "123"}`.
+read. So all strings count as text in two cases: the previous cursor was text, or a first run finds at least MANY text
+values and they are the majority. A text cursor that looks like a number or an instant is written `{"text": "123"}`.
 
 So a shard may report a number first and text later, or the reverse. The later report has seen more values and wins.
 """
@@ -50,7 +50,7 @@ MEMO = 1 << 16
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 FIRST, LAST = -62_135_596_800, 253_402_300_799
-"""Seconds from the epoch to the years 1 and 9999. An offset leads beyond them in "9999-12-31T23:59:59-23:00"."""
+"""Seconds from the epoch to the years 1 and 9999. An offset can exceed them, as in "9999-12-31T23:59:59-23:00"."""
 _INSTANT = re.compile(
     r"\d{4}-\d\d-\d\d(?:[Tt ]\d\d:\d\d(?::\d\d(?P<fraction>\.\d{1,9})?)?(?:[Zz]|[+-]\d\d(?::?\d\d)?)?)?",
     re.ASCII,
@@ -75,7 +75,7 @@ _DAYS = {"day": 1, "week": 7}
 
 
 def value_of(record: Mapping[str, Any], field: str) -> Any:
-    """The value of a field; None if there is none. `attributes.updated` leads into an object."""
+    """The value of a field; None if there is none. `attributes.updated` names a nested field."""
     if field in record or "." not in field:
         return record.get(field)
     key, _, rest = field.partition(".")
@@ -204,8 +204,8 @@ def predicate(
 ) -> Callable[[Any], bool]:
     """A test for `[from_, to)` that caches repeated values. Raises ValueError as `bounds` does.
 
-    `read`: gives the sort key of a value; `plugins.formats` has others than `parse`. `misfits`: collects the values
-    that cannot be compared with the bounds, but for lists and objects.
+    `read`: gives the sort key of a value; `plugins.formats` has alternatives to `parse`. `misfits`: collects the values
+    that cannot be compared with the bounds, except lists and objects.
     """
     low, high = bounds(from_, to)
     return _remembered(lambda key: low <= key < high, low[0], read=read, misfits=misfits)
@@ -227,7 +227,7 @@ def after(
     domain = low[0]
     if domain == STRING and is_mark(
         low[1]
-    ):  # the run before found only missing values, so accept every domain
+    ):  # the previous run found only missing values, so accept every domain
         return _remembered(lambda key: key > low or (inclusive and key == low), None, read=read)
     if inclusive:
         return _remembered(lambda key: key[0] == domain and key >= low, domain, read=read, misfits=misfits)
@@ -246,7 +246,7 @@ def in_domain(domain: int | None, read: Reader) -> Reader:
 def _remembered(
     test: Callable[[Key], bool], domain: int | None, *, read: Reader, misfits: set[Any] | None = None
 ) -> Callable[[Any], bool]:
-    """A caching form of `test`. `domain`: that of the bounds."""
+    """A caching form of `test`. `domain`: the domain of the bounds."""
     memo: dict[Any, bool] = {}
     read = in_domain(domain, read)
 
@@ -359,14 +359,14 @@ def minus(value: Any, amount: float) -> Any:
 
 _PLAIN = (str, int, float, Decimal)
 MANY = 16
-"""Text values. Fewer in a column of numbers may be marks for missing values ("NA", "n/a", "unknown")."""
+"""A count of text values. In a column of numbers, fewer may just mark missing values ("NA", "n/a", "unknown")."""
 
 
 class High(NamedTuple):
     """The highest value of a field so far. `best`: in the total order. `text`: among all strings, compared as text.
 
     `texts`: how many values are text. `others`: how many are numbers or instants, or strings that look like these.
-    Both count a value once a batch.
+    Both count each distinct value once per batch.
     """
 
     best: Any = None
@@ -407,8 +407,8 @@ class High(NamedTuple):
 def begun(high: Any) -> High:
     """Continue from a highest value in the form of `High.value`.
 
-    The number of values behind it is unknown. It counts as MANY, so that a few remaining values of another domain
-    do not outvote it.
+    The number of values that it represents is unknown. It counts as MANY, so that a few remaining values of another
+    domain do not outvote it.
     """
     if is_text(high):
         return High(high, plain(high), texts=MANY if of_texts(high) else 0)
@@ -440,7 +440,7 @@ def cursor_after(before: Any, highs: Iterable[Any]) -> Any:
 
 
 def of_texts(cursor: Any) -> bool:
-    """Whether a cursor shows that its column holds text: the cursor is text and no mark for a missing value."""
+    """Whether a cursor shows that its column holds text: the cursor is text and not a missing-value mark."""
     return is_text(cursor) and not is_mark(plain(cursor))
 
 

@@ -28,7 +28,7 @@ class Option(NamedTuple):
 
 
 class Table(NamedTuple):
-    """`path`: where it stands in a task file, such as `source.auth`."""
+    """`path`: its location in a task file, such as `source.auth`."""
 
     path: str
     meaning: str

@@ -150,7 +150,7 @@ class Registry:
         return [self.info(*key) for key in sorted(self._entries) if not self.find(*key)] + self._refused
 
     def info(self, kind: str, name: str) -> PluginInfo:
-        """One plugin that has a name here."""
+        """Describes one registered plugin."""
         entry = self._entries[kind, name]
         plugin, version = _loaded(kind, entry), self.version(kind, name)
         if plugin is None:
@@ -180,7 +180,7 @@ def effect_of(plugin: type[Any]) -> Effect:
 
 
 def fault_of(kind: str, plugin: Any) -> str | None:
-    """What the class lacks of the contract of its kind. None: nothing."""
+    """How the class falls short of the contract of its kind. None: it conforms."""
     if not isinstance(plugin, type):
         return f"{plugin!r} is not a class"
     options = getattr(plugin, "Options", None)

@@ -1,8 +1,7 @@
 """Chooses the records of a range or after a cursor, and counts the others with their reason.
 
 The values of the field may be written in any layout that `plugins.formats` knows. The first values of a source decide
-which one; from then on the layout is fixed. A value that cannot be compared is counted and shown, never compared as
-text.
+which one; after that the layout is fixed. A value that cannot be compared is counted and shown, never compared as text.
 """
 
 import collections
@@ -26,7 +25,8 @@ class Selection(msgspec.Struct):
 
     `layout`: how the values are written. `bounds`: what they are compared with. `misfits`: values that cannot be
     compared. `outside`: the reason for all other records that are left out; "": another shard may keep them, so they
-    are not counted. `reports`: of several shards that see a record, this one reports it if no shard can keep it.
+    are not counted. `reports`: this shard reports the records that no shard can keep, since several shards may see
+    them.
     """
 
     field: str
@@ -88,9 +88,9 @@ def selection_of(
     reports: bool = True,
     new: bool = False,
 ) -> Selection | None:
-    """The records that the request selects from this shard; None: no field counts. Raises Permanent.
+    """The records that the request selects from this shard; None: it does not select by a field. Raises Permanent.
 
-    `sample`, `layouts`: see `layout_of`. Without a sample, values in another layout than the standard form are
+    `sample`, `layouts`: see `layout_of`. Without a sample, values that are not in the standard form are
     misfits. `new`: no earlier run has seen the records, so all are above the cursor.
     """
     request, covers = context.request, context.shard.covers
@@ -105,7 +105,7 @@ def selection_of(
             return Selection(since.field, None, layout)
         cursor = since.value
         if _domain(cursor) == ordering.STRING and layout is not formats.STANDARD:
-            key = layout.read(cursor)  # an earlier version has left it as the source writes it
+            key = layout.read(cursor)  # an earlier version stored it in the source's form
             cursor, layout = (cursor, formats.STANDARD) if key is None else (ordering.spell(key), layout)
         keep = ordering.after(cursor, inclusive=since.inclusive, read=layout.read, misfits=misfits)
         return Selection(since.field, keep, layout, "the cursor", misfits, "not above the cursor", reports)
@@ -121,7 +121,7 @@ def _in_range(
     *,
     reports: bool,
 ) -> Selection:
-    """Without `covers`, the records are those that came late into the part of the range that is already covered."""
+    """Without `covers`, selects the records that arrived late in the part of the range that is already covered."""
     assert request.range is not None
     field, bounds, misfits = request.range.field, (request.range.from_, request.range.to), set[Any]()
     layout = layout_of(field, _domain(bounds[0]), sample, layouts)

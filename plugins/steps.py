@@ -7,20 +7,20 @@ import msgspec
 from plugins.api import Position
 
 MOST = 10_000
-"""Records. With so many a sink asks for a commit. A small one may take 2 KB of memory."""
+"""A sink asks for a commit at this many records. Even a small record may take 2 KB of memory."""
 LARGE = 8_000_000
-"""Bytes that do the same."""
+"""A sink also asks for a commit at this many bytes."""
 
 
 class Step(msgspec.Struct):
-    """`end`: the position of the batch. `writes`: what becomes of its records."""
+    """`end`: the position of the batch. `writes`: the write operations for its records."""
 
     end: Position
     writes: list[Any]
 
 
 class Steps:
-    """`joined`: small batches become one step of at most so many records."""
+    """`joined`: small batches are merged into steps of at most this many records."""
 
     def __init__(self, joined: int = 0) -> None:
         self._joined = joined
@@ -38,7 +38,7 @@ class Steps:
         self._size += size
 
     def take(self) -> list[Step]:
-        """All of them. None is left."""
+        """Remove and return all waiting steps."""
         waiting, self._waiting = self._waiting, []
         self._count = self._size = 0
         return waiting

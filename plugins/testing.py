@@ -184,7 +184,7 @@ async def check_failure(
 async def check_transform(
     make: Callable[[], Transform], options: Any, records: Sequence[Record]
 ) -> list[Record]:
-    """Check a transform: it keeps the positions, gives the same again, and leaves its input alone. Returns the new
+    """Check a transform: it keeps the positions, is repeatable, and leaves its input alone. Returns the new
     records.
     """
     kind = make if isinstance(make, type) else type(make())
@@ -262,7 +262,7 @@ class _CollectorSuite:
     async def check_queue(
         self, plan: ShardPlan, size: int, expected: Sequence[Record] | None
     ) -> list[Record]:
-        """The records of a source that gives each once. What is not acknowledged comes again, and nothing else does."""
+        """The records of a queue-like source. Checks that only unacknowledged records are delivered again."""
         first = await self.collect(plan, None, size)
         found = _records(first)
         assert expected is None or multiset(found) == multiset(expected), "the records differ from `expected`"
@@ -451,7 +451,7 @@ class _SinkSuite:
         await self.published([], "empty", shards=("0000", "0001"))
 
     async def later(self) -> None:
-        """What a later run publishes is added, or replaces the run before, or the records with the same key."""
+        """A later run appends its records, replaces the previous run, or replaces the records with the same key."""
         old, new = self.records[:20], [{**record, "text": "new"} for record in self.records[10:30]]
         kept = {"append": old, "replace": [], "upsert": old[:10]}[self._target.mode]
         for run, records, expected in ((RUN, old, old), (LATER, new, kept + new)):
@@ -462,7 +462,7 @@ class _SinkSuite:
             await self.published(expected, f"run {run}", run=run)
 
     async def compare_and_set(self) -> None:
-        """Of two commits from one position the second stores nothing and raises PositionMoved with the new position."""
+        """A second commit from one position stores nothing and raises PositionMoved with the new position."""
         first, _ = await self.opened()
         second, _ = await self.opened()
         await first.write(_batch(self.records, 0, 20))

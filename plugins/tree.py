@@ -1,8 +1,8 @@
 """Opens files and folders below a root, so that no path and no link leads out of it.
 
 A path is walked part by part, from one open folder to the next, and no part is opened through a link. A link is read,
-and its target is walked in the same way. So it does not help to exchange a file for a link at the right moment, as it
-would if the path were checked first and opened by its name later.
+and its target is walked in the same way. So an attacker gains nothing by swapping a file for a link at the right
+moment. That would work if the path were checked first and opened by name later.
 """
 
 import collections
@@ -20,7 +20,7 @@ from typing import IO
 
 MOST_LINKS = 40
 PATIENCE = 60.0
-"""Seconds for which `find` looks."""
+"""The time limit of `find`, in seconds."""
 _MAGIC = re.compile(r"[*?\[]")
 _FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _FILE = (
@@ -31,11 +31,11 @@ _FILE = (
 OF_A_NODE = ("cluster.key", "archive.sqlite")
 """A folder with these files is the data directory of a node. No task may enter it."""
 RESERVED = ("cluster.key", "node.toml")
-"""Names that no task may create. The first could close a root, and a node reads the second when it starts."""
+"""Names that no task may create. The first could lock tasks out of a root; a node reads the second at startup."""
 
 
 class Outside(PermissionError):
-    """The path leads out of the root, or to what belongs to a node."""
+    """The path leads out of the root, or to a node's own files."""
 
 
 class Folder:
@@ -101,7 +101,7 @@ class Folder:
             yield from found
 
     def target(self, name: str) -> str | None:
-        """Where a link leads; None for anything else, even if it is missing."""
+        """The target of a link. None if the name is not a link or does not exist."""
         try:
             return os.readlink(name, dir_fd=self.descriptor)
         except OSError:
@@ -134,8 +134,8 @@ class Tree:
     def find(self, pattern: str) -> list[str]:
         """The files that a path with `* ? [ ] **` matches, sorted.
 
-        If a name is exactly as written in the pattern, it counts more than the wildcards. Wildcards enter no links to
-        folders, and find no hidden names. Raises TimeoutError.
+        A name that appears literally in the pattern takes precedence over wildcard matches. Wildcards do not follow
+        links to folders or match hidden names. Raises TimeoutError.
         """
         parts = _parts(pattern)
         deadline = time.monotonic() + PATIENCE
@@ -157,7 +157,7 @@ class Tree:
     def _matches(
         self, above: str, places: frozenset[int], parts: list[str]
     ) -> Iterator[tuple[str, bool, frozenset[int]]]:
-        """The entries of a folder that go on with the pattern: name, whether it is a folder, the places behind it.
+        """The entries of a folder that match so far: name, whether it is a folder, the next places in the pattern.
 
         `places`: the parts of the pattern that an entry may match.
         """
@@ -178,7 +178,7 @@ class Tree:
                     yield name, is_folder, _places(matched, parts)
 
     def _walk(self, path: str, *, make: bool = False) -> tuple[Folder, str]:
-        """The folder in which the path ends, and the last name, which is no link; "." if the path is that folder."""
+        """The folder in which the path ends, and the last name, which is not a link; "." if the path is that folder."""
         if make:
             self.root.mkdir(parents=True, exist_ok=True)
         trail = [Folder(os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC), self._private)]
@@ -259,7 +259,7 @@ def _parts(pattern: str) -> list[str]:
 
 
 def _places(places: set[int], parts: list[str]) -> frozenset[int]:
-    """With the places behind each `**`, because it may stand for no folder."""
+    """Adds the place after each `**`, because `**` may match zero folders."""
     found = set(places)
     for place in sorted(places):
         while place < len(parts) and parts[place] == "**":

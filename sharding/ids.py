@@ -16,7 +16,7 @@ BATCH_LENGTH = 13
 
 _COMMON = 500
 _PLACES = [f"{place:03x}" for place in range(_COMMON)]
-"""Those of a bulk submit. Formatting them anew would be 2 % of what a small task costs."""
+"""The formatted indices of a bulk submit. Formatting them each time would be 2 % of the cost of a small task."""
 
 
 class TaskId(NamedTuple):
@@ -49,7 +49,7 @@ def places_of(ids: Iterable[str]) -> list[int]:
 
 
 def of_one_batch(ids: list[str]) -> bool:
-    """Whether there are any, and all are ids of the same batch."""
+    """Whether the list is not empty and all its ids belong to the same batch."""
     first = parse(ids[0]) if ids else None
     try:
         return first is not None and ids == ids_in(first.slot, first.batch, places_of(ids))

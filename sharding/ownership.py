@@ -7,14 +7,14 @@ Flapping. A node that dies and returns every few seconds would move its slots ea
 must stay alive for a while before it gets its slots back, and each further death within `WINDOW` makes that
 time longer. From the third death on it is at least `FLAPPING`, so a slot moves at most once in five minutes.
 Each node counts the deaths that it saw itself. Only the present steward hands a slot over, so nodes that count
-differently can disagree about when, never about the new steward.
+differently can disagree about the timing, but never about the new steward.
 
 Dead regions. Another region takes over a region's tasks when both hold:
 
 - For `region_takeover` seconds this node has seen none of the region's nodes alive.
 - At least half of all regions answer; a region with only suspects does not. So a region that is cut off from
-  all others continues its own tasks and leaves theirs alone, and each task runs once. With two regions each one
-  is half, so each takes over from the other.
+  all others continues its own tasks and leaves theirs alone, and each task runs once. With two regions, each counts as
+  half, so each takes over from the other.
 """
 
 from collections import deque
@@ -71,7 +71,7 @@ class Ownership:
         self.regions = Regions(region, config.region_takeover)
         self.config = config
         self.members: Mapping[NodeId, Member] = {}
-        """Replace it as a whole: `live` notices no change within it."""
+        """Replace it as a whole: `live` does not notice changes made in place."""
         self._live: tuple[object, frozenset[NodeId]] = self.members, frozenset()
         self.placement = Placement((), slots=1)
         self.damping = Damping()
@@ -109,7 +109,7 @@ class Ownership:
 
     def _first(self, slot: int, now: float) -> NodeId | None:
         """The first ready replica. If the home region is dead, the node in another region that keeps the copy;
-        no other region may take the slot before that.
+        no other region may take the slot while the home region is alive.
         """
         replica = next((node for node in self.placement.owners(slot) if self.ready(node)), None)
         at_home = not self.placement.region_has_no_members(slot)
@@ -121,7 +121,7 @@ class Ownership:
         return copy if copy is not None and self.ready(copy) else None
 
     def stewards(self, slots: range, claims: Mapping[int, Token], now: float) -> list[NodeId | None]:
-        """`steward` for slots of one region. Those without a claim share few lists of replicas, so this is faster."""
+        """`steward` for slots of one region. It is faster because unclaimed slots share a few replica lists."""
         replicas = list(map(self.placement.owners, slots))
         at_home = not self.placement.region_has_no_members(slots[0])
         first = {owners: next(filter(self.ready, owners), None) for owners in set(replicas) if at_home}
@@ -153,7 +153,7 @@ class Ownership:
     def intruder(self, slot: int, node: str, now: float) -> float | None:
         """When `node` came back, if it must have claimed the slot while it was cut off. Otherwise None.
 
-        That is so if the node was dead until just now, while most replicas of the slot, including this node,
+        That is the case if the node was dead until just now, while most replicas of the slot, including this node,
         stayed. After a one-way partition two nodes may see each other like this, so `outvotes` agrees only once
         per return.
         """

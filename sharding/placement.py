@@ -1,6 +1,6 @@
 """Ranks the nodes for each slot: up to R replicas in the home region, and one asynchronous copy in another.
 
-The replicas are spread over zones. If no member of the home region ranks (all left, or dead for long), the
+The replicas are spread over zones. If all members of the home region are drained, departed or long dead, the
 members of all regions are ranked instead.
 
 Invariant: removing a member moves only its own slots, each to the next node of the same ranking. Adding a
@@ -88,7 +88,7 @@ class Placement:
         return valid(slot, self.slots)
 
     def region_has_no_members(self, slot: int) -> bool:
-        """Returns True if no member of the slot's home region ranks."""
+        """Returns True if the slot's home region has no candidates."""
         return region_of(slot) not in self._by_region
 
     def keepers(self, slot: int) -> list[NodeId]:

@@ -1,7 +1,7 @@
 """Numbers the slots of all regions, and hashes names to slots.
 
 A slot is one number: the code of its home region times `SLOTS`, plus its number within the region. The code
-spells the region's name with digits to the base 37, so any node can recover the name. The default region has
+spells the region's name in base-37 digits, so any node can recover the name. The default region has
 code 0, so a mesh that names no region has the slots 0 to 4095.
 
 Invariant: `region_of(slot_in(region, number)) == region`, and every slot is below 2**59. Slots are stored and
@@ -15,7 +15,7 @@ import re
 from functools import lru_cache
 
 SLOTS = 4096
-"""Slots per region; fixed for the life of a region. Measured load of the fullest node over the mean: 1.00 with
+"""Slots per region; fixed for the life of a region. Measured load of the busiest node relative to the mean: 1.00 with
 3 nodes, 1.21 with 50. With 1024 slots it was 1.41 for 50 nodes.
 """
 
@@ -101,7 +101,7 @@ def named_digest(tenant: str, name: str) -> bytes:
 
 
 def task_digest(tenant: str, name: str) -> bytes:
-    """As `named_digest`, for a task. The tasks NAME.SINK of one source share a slot, and the task NAME would too."""
+    """Like `named_digest`, but all tasks NAME.SINK of one source share a slot, the same as a task NAME."""
     return _digest("name", tenant, name.partition(".")[0])[:4] + _digest("name", tenant, name)[4:]
 
 

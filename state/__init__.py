@@ -24,8 +24,8 @@ merging needs no choice: a ledger is the union of what its authors wrote, and re
 have the same content.
 
 Authors may still disagree, for example about which node ran a shard. Such conflicts are resolved when the facts
-are *read*, by the pure functions in `merge`. Most facts never change. The others are overwritten only by their
-author, later over earlier.
+are *read*, by the pure functions in `merge`. Most facts never change. The others are overwritten only by their author,
+and the later value wins.
 
 Invariants: a replica applies an author's envelopes of a slot in order and without gaps (`Ledger.apply`). An
 author never reuses a sequence number. An update has at most 1 MiB and no nested values (`document.inspect`).
@@ -33,8 +33,8 @@ author never reuses a sequence number. An update has at most 1 MiB and no nested
 Compaction (`Ledger.compact`). A replica holds the envelopes `1..head` of each author, so the heads determine
 its content. Therefore any replica may compact its ledger alone, at any time. The facts of finished batches move
 to the archive (`storage.archive`), the other keys keep their newest value, and the documents and the log before
-that point are deleted. A replica that lacks envelopes from before the compaction gets the snapshot instead. It
-takes the facts of those authors that the snapshot knows more of, and drops the batches that were dropped there.
+that point are deleted. A replica that lacks envelopes from before the compaction gets the snapshot instead. It takes
+the facts of each author for which the snapshot is ahead, and drops the batches that the sender has dropped.
 
 Late updates of compacted segments are read without the CRDT library. That is exact, because each key has one
 author whose updates arrive in order. One check is lost: whether such an update continues at its author's clock.

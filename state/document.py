@@ -110,7 +110,7 @@ class Document:
         self._clients[author] = (client, shape.first + shape.entries)
 
     def take_shape(self) -> Shape:
-        """`shape`, which is empty afterwards: it holds a copy of each value of the update."""
+        """Returns `shape` and resets it, because it holds a copy of each value of the update."""
         shape, self.shape = self.shape, _EMPTY
         return shape
 

@@ -1,7 +1,7 @@
 """Holds the facts of a slot, grouped by batch, task and run.
 
 `Index` fills these records and `merge` reads them. A bulk task that ended without incident costs one bit in a
-bitmap. Only a task with more to tell has a `TaskFacts`.
+bitmap. Only a task with more to record has a `TaskFacts`.
 """
 
 from typing import NamedTuple
@@ -27,7 +27,7 @@ class RunFacts:
         self.letters: dict[str, Letter] = {}
         self.cleared: set[str] = set()
         self.writers: dict[Writer, list[str]] = {}
-        """The authors of all these facts, each with the ids of its letters."""
+        """The authors of all these facts, each with the ids of its dead letters."""
 
 
 class TaskFacts:
@@ -37,15 +37,15 @@ class TaskFacts:
 
     def __init__(self) -> None:
         self.erased: frozenset[str] = _NONE
-        """Ids of dead letters."""
+        """Ids of the dead letters that were erased."""
         self.wishes: list[Wish] = []
         self.runs: dict[str, RunFacts] = {}
         self.summaries: tuple[Summary, ...] = ()
         self.old_letters: dict[tuple[str, Writer], dict[str, Letter]] = {}
-        """Of the runs that a summary has replaced."""
+        """The dead letters of runs that a summary has replaced."""
 
     def letters(self) -> dict[tuple[str, str], Letter]:
-        """All dead letters by run and id, also those that are no longer listed."""
+        """All dead letters by run and id, including those that are no longer listed."""
         old = ((at[0], self.old_letters[at]) for at in sorted(self.old_letters))
         new = ((name, run.letters) for name, run in self.runs.items() if run.letters)
         return {(name, letter.id): letter for name, some in (*old, *new) for letter in some.values()}
@@ -58,7 +58,7 @@ class TaskFacts:
 
 
 class Outcome:
-    """First runs that ended alike, decoded."""
+    """First runs that ended the same way, decoded."""
 
     __slots__ = ("at_ms", "bits", "group")
 
@@ -69,9 +69,7 @@ class Outcome:
 
 
 class Place(NamedTuple):
-    """Where a part lies. Of two parts for the same tasks the one created first counts, then the one with the
-    smaller key.
-    """
+    """Where a part is stored. If two parts hold the same tasks, the earlier one wins; on a tie, the smaller key."""
 
     created_ms: int
     origin: str
@@ -80,7 +78,7 @@ class Place(NamedTuple):
 
 
 class Batch:
-    """Tasks that were submitted together. `parts`: where their specs lie, by first index."""
+    """Tasks that were submitted together. `parts`: where their specs are stored, by first index."""
 
     __slots__ = (
         "content",
@@ -116,7 +114,7 @@ class Batch:
         self.outcomes: list[Outcome] = []
         self.parts: dict[int, Place] = {}
         self.rivals: dict[str, tuple[int, str]] | None = None
-        """Set if different submits met under one name or Idempotency-Key: content -> when it was accepted, and
+        """Set if different submits used the same name or Idempotency-Key: content -> when it was accepted, and
         by which node.
         """
         self.heard: set[str] = set()
@@ -126,7 +124,7 @@ class Batch:
         self.tasks: dict[int, TaskFacts] = {}
 
     def add_part(self, segment: SegmentId, key: str, part: Part) -> None:
-        """Adds a part. If two different submits meet, the earlier one provides the metadata and the specs.
+        """Adds a part. If two different submits collide, the earlier one provides the metadata and the specs.
 
         If they have different numbers of tasks, the additional tasks of the longer one remain.
         """

@@ -1,7 +1,7 @@
 """Takes the records of erased dead letters out of the facts that hold them.
 
-No node may change the fact of another. So an erasure is a fact of its own, and each replica empties the letters when it
-compacts. Replicas stay comparable, because their digests cover envelopes, not values.
+No node may change another node's fact. So an erasure is a fact of its own, and each replica empties the dead letters
+when it compacts. Replicas stay comparable, because their digests cover envelopes, not values.
 """
 
 from collections.abc import Set as AbstractSet
@@ -14,7 +14,7 @@ from state.index import UNREADABLE
 
 
 def without_erased(key: str, value: bytes, erased: AbstractSet[tuple[int, str]]) -> bytes:
-    """The value of dead letters, or of a wish that may replay some. `erased`: (index of the task, id of the letter)."""
+    """Removes erased records from an encoded `Letters` or replay `Wish`. `erased`: (task index, dead letter id)."""
     try:
         fact = model.decode(key, value)
         if isinstance(fact, Letters):

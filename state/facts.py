@@ -1,11 +1,11 @@
 """Defines the facts of a ledger: their keys and their values.
 
 A key is `kind|batch|…|writer…`. The writer is part of every key, so no key has two writers. A value is a
-MessagePack array of the struct named beside the key. New fields are added at the end only, with defaults.
+MessagePack array of the struct named next to the key. New fields are added at the end only, with defaults.
 
     b|batch|start|writer              Part          some tasks of a submit (immutable)
     o|batch|writer|n                  Outcomes      first runs that ended without incident, packed (immutable)
-    w|batch|n|writer                  Wish          what a user asked of tasks of the batch (immutable)
+    w|batch|n|writer                  Wish          a user's request for tasks of the batch (immutable)
     r|batch|index|run|writer          RunFact       a run as this steward saw it
     p|batch|index|run|writer          Plan          the shards of a run (immutable)
     z|batch|index|run|writer|hash|n   Piece         of a large Plan (immutable)
@@ -61,7 +61,7 @@ class Part(Fact, frozen=True, array_like=True):
     key: the Idempotency-Key.
     content: hash of all specs of the submit, to notice a reused key with other specs.
     origin: the node that accepted the submit.
-    roots: the roots of that node that the specs use and that are not shared, name -> fingerprint.
+    roots: name -> fingerprint, for that node's unshared roots that the specs use.
     """
 
     tenant: str
@@ -77,7 +77,7 @@ class Part(Fact, frozen=True, array_like=True):
 
 
 class Group(Fact, frozen=True, array_like=True):
-    """Tasks whose first run ended alike. bits: their indices as a serialised bitmap."""
+    """Tasks whose first run ended the same way. bits: their indices as a serialised bitmap."""
 
     state: str
     bits: builtins.bytes  # from Python 3.14 on, plain `bytes` would mean the field below
@@ -93,13 +93,13 @@ class Outcomes(Fact, frozen=True, array_like=True):
 
 
 class Wish(Fact, frozen=True, array_like=True):
-    """What a user asked of some tasks.
+    """A user's request for some tasks.
 
     kind: pause resume cancel priority limits retry-policy replace delete undelete run retry letters normal unusual.
     indices: the tasks, by index in the batch.
     arguments: as `control` in `node.services.tasks.router` takes them.
     run: the run that a `run`, `retry` or `letters` wish starts. It is named after the request's key, so a
-        repeated request starts no second run. For `normal` and `unusual`, the run that is meant.
+        repeated request starts no second run. For `normal` and `unusual`, the run that they refer to.
     """
 
     revision: Number
@@ -119,7 +119,7 @@ Drops = dict[str, tuple[Number, str, bool]]
 
 
 def joined(drops: Drops, more: Drops) -> Drops:
-    """The sums of both. After the first `MAX_REASONS` reasons, all further ones are one."""
+    """Adds up both. Reasons beyond the first `MAX_REASONS` are counted together as `OTHERS`."""
     if not more:
         return drops
     found = dict(drops)
@@ -144,7 +144,7 @@ def united(fields: Fields, more: Fields) -> Fields:
 
 
 class Totals(Fact, frozen=True, array_like=True):
-    """Numbers of records, and bytes read from the source. `fields`: those that were new to the task."""
+    """Numbers of records, and bytes read from the source. `fields`: the fields that were new to the task."""
 
     read: Number = 0
     written: Number = 0
@@ -167,7 +167,7 @@ class Totals(Fact, frozen=True, array_like=True):
 
 
 class StreamProfile(Fact, frozen=True, array_like=True):
-    """What was read of one stream. fields: name -> bits of `node.core.forecast.streams`; None if they are unknown."""
+    """What one stream delivered. fields: name -> bits of `node.core.forecast.streams`; None if they are unknown."""
 
     records: Number
     fields: dict[str, Number] | None = None
@@ -177,7 +177,7 @@ class RunFact(Fact, frozen=True, array_like=True):
     """A run as one steward saw it. state: running, succeeded, partial, failed, cancelled.
 
     origin: the run whose positions the sinks continue; a retry resumes the failed run.
-    revision: that of the spec.
+    revision: the revision of the spec.
     cursor: the new cursor; set when the run succeeded.
     ranges: ranges that the run was to collect, in range mode.
     published: the finished shards are part of the published result.
@@ -213,7 +213,7 @@ class PlannedShard(Fact, frozen=True, array_like=True):
 class Plan(Fact, frozen=True, array_like=True):
     """The shards of a run. If there are two plans, the one with the lower token counts.
 
-    notes: what the source is to be told in later runs, by name.
+    notes: values that later runs pass to the source, by name.
     """
 
     token: Token
@@ -223,7 +223,7 @@ class Plan(Fact, frozen=True, array_like=True):
 
 
 class Live(Fact, frozen=True, array_like=True):
-    """A running shard. position: how far its sink is. error, code: of the last attempt."""
+    """A running shard. position: what its sink has committed. error, code: from the last attempt."""
 
     token: Token
     state: str
@@ -265,8 +265,8 @@ class Finished(Fact, frozen=True, array_like=True):
 
 
 class Letter(Fact, frozen=True, array_like=True):
-    """A record that was set aside. Its `id` is derived from (run, shard, position), so the same record is one
-    letter.
+    """A record that was set aside. Its `id` is derived from (run, shard, position), so the same record never gives two
+    dead letters.
     """
 
     id: str
@@ -286,14 +286,14 @@ class Letters(Fact, frozen=True, array_like=True):
 
 
 class Cleared(Fact, frozen=True, array_like=True):
-    """erased: the letters were not replayed. They leave the list at once, and their records are deleted."""
+    """erased: the dead letters were not replayed. They leave the list at once, and their records are deleted."""
 
     ids: list[str]
     erased: bool = False
 
 
 class Collected(Fact, frozen=True, array_like=True):
-    """What the runs of one revision leave to later runs. run: the last of them."""
+    """The state that the runs of one revision pass on to later runs. run: the last of them."""
 
     run: str
     generation: Number
@@ -305,7 +305,7 @@ class Collected(Fact, frozen=True, array_like=True):
 
 
 class Sample(Fact, frozen=True, array_like=True):
-    """What predictions need of a good run. errors: failed attempts. streams: records, if there were several."""
+    """A good run's figures, for predictions. errors: failed attempts. streams: records per stream, if several."""
 
     generation: Number
     scheduled_ms: Millis
@@ -322,11 +322,11 @@ class Summary(Fact, frozen=True, array_like=True):
     """Takes the place of a task's old runs; see `state.summaries`.
 
     replaces: writer -> the number of its last summary that this summary includes.
-    through: writer -> the last run whose facts it replaces. last: the last of all. due_ms: when that was due.
+    through: writer -> the last run whose facts it replaces. last: the latest of all. due_ms: when that run was due.
     requested: the runs that users had asked for, and how they ended.
     unfinished: runs whose facts stay.
     with_letters: runs whose dead letters stay, and how many are listed. erased: ids of the others.
-    states: how many runs ended how. totals: of the good runs.
+    states: the number of runs by final state. totals: summed over the good runs.
     """
 
     number: Whole = 0

@@ -45,7 +45,7 @@ class Index:
         self.batches: dict[str, Batch] = {}
         self.claim: Token = NO_TOKEN
         self.pieces: dict[str, dict[int, bytes]] = {}
-        """Those that wait for the rest of their fact."""
+        """Pieces that wait for the rest of their fact."""
 
     def add(self, segment: SegmentId, key: str, fact: facts.Fact) -> None:
         parts = key.split("|")
@@ -151,7 +151,7 @@ def _add_letters(letters: dict[str, Letter], fact: Letters) -> None:
 
 
 def _letter_order(letter: Letter) -> tuple[int, bytes]:
-    """The later letter counts. Within one millisecond the encoded bytes decide, so that all replicas agree."""
+    """The later dead letter wins. Within one millisecond the encoded bytes decide, so that all replicas agree."""
     return letter.at_ms, msgspec.msgpack.encode(letter)
 
 

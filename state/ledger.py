@@ -28,7 +28,7 @@ SEAL_TASKS = 10_000
 CHUNK_BYTES = 256 << 10
 """Writes are split into envelopes of this size, far below the limit of 1 MiB."""
 _KEY_BYTES = CHUNK_BYTES // MAX_KEYS
-"""Counted for each fact, so that no envelope has too many."""
+"""Added to the size of each fact, so that no envelope has too many keys."""
 
 Change = tuple[str, object]
 """A key that changed, and its decoded fact."""
@@ -43,7 +43,7 @@ class Gap(Exception):
 
 
 class _Place(NamedTuple):
-    """Where the newest value of a key lies. segment: None if it is in `_kept`. The rest is as in `snapshot.Kept`."""
+    """Where a key's newest value is stored. segment: None if it is in `_kept`. Other fields: see `snapshot.Kept`."""
 
     segment: SegmentId | None
     client: int
@@ -81,13 +81,13 @@ class Ledger:
         self._compacted: dict[Writer, int] = {}
         self._kept: dict[str, bytes] = {}
         self._places: dict[str, _Place] = {}
-        """Where the newest value lies, for keys that may be overwritten."""
+        """Where the newest value is stored, for keys that may be overwritten."""
         self._entries: dict[tuple[int, int], str] = {}
         """The reverse of `_places`: CRDT entry -> key."""
         self._client_id = client_id
         self._hash: bytes | None = None
         self._late: dict[str, int] = {}
-        """For parts that came since the last compaction: a sequence number at or after the one that brought them."""
+        """Key of a part that arrived since the last compaction -> an upper bound of its sequence number."""
         self._parts: dict[str, list[bytes]] = {}
         self._checked: dict[str, int] = {}
         """Key of a part with several specs -> hash of the value that was checked. A faulty node may overwrite it."""
@@ -159,8 +159,8 @@ class Ledger:
     def apply(self, envelope: Envelope) -> list[Change] | None:
         """Merges an envelope and returns what changed. None if it was applied before.
 
-        Raises Gap if an earlier envelope of its author is missing. Raises BadEnvelope, and changes nothing, if
-        no correct author can have written it.
+        Raises Gap if an earlier envelope of its author is missing. Raises BadEnvelope, and changes nothing, if no
+        correct author could have written it.
         """
         head = self.heads.get(envelope.author, 0)
         if envelope.seq <= head:
@@ -446,7 +446,7 @@ class Ledger:
         return found
 
     def drop_decoded(self) -> None:
-        """The specs that were read last are not needed soon."""
+        """Frees the cached specs. Call it if they will not be needed soon."""
         self._parts = {}
 
     def claim(self) -> Token:

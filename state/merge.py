@@ -7,7 +7,7 @@ Rules:
   undoes it. Only the restore of a deleted task does.
 - Other wishes: the latest by (revision, time, kind) wins.
 - Plan: the one with the lowest token counts.
-- Shard: if it ended for one steward, it has ended for all. Of two ends the better one counts.
+- Shard: if it ended for one steward, it has ended for all. If it has two outcomes, the better one counts.
 """
 
 import functools
@@ -40,7 +40,7 @@ _FINALITY = {"running": 0, "failed": 1, "cancelled": 2, "partial": 3, "succeeded
 class Request(msgspec.Struct, frozen=True):
     """A run that a user asked for: by submitting, submitting again, retrying, or replaying dead letters.
 
-    revision: that of the wish; 0 for the first submit. origin: for a retry, the run that it continues.
+    revision: the revision of the wish; 0 for the first submit. origin: for a retry, the run that it continues.
     """
 
     run: str
@@ -52,7 +52,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class Desired(msgspec.Struct, frozen=True, kw_only=True):
-    """What the user wants of a task: the result of all wishes."""
+    """The state that the user wants for a task: the result of all wishes."""
 
     revision: int = 0
     updated_ms: int = 0
@@ -67,13 +67,13 @@ class Desired(msgspec.Struct, frozen=True, kw_only=True):
     spec_revision: int = 0
     generation: int = 0
     rescheduled_ms: int = 0
-    """Since when the schedule is valid, if a replacement of the spec changed it."""
+    """When the schedule took effect, if a replacement of the spec changed it."""
     requests: tuple[Request, ...] = ()
     cursor: Any = None
     cursor_revision: int = 0
-    """When the user set `cursor`. The cursors and notes of runs from before that revision no longer count."""
+    """The revision at which the user set `cursor`. The cursors and notes of earlier runs no longer count."""
     normal: frozenset[str] = frozenset()
-    """The runs of which the user said that they were normal."""
+    """The runs that the user marked as normal."""
 
     def cancelled(self, request: Request) -> bool:
         return request.revision <= self.cancelled_at
@@ -167,7 +167,7 @@ def _apply_wish(state: dict[str, Any], requests: dict[str, Request], wish: Wish)
 
 
 def _changed(before: dict[str, Any] | None, changes: dict[str, Any] | None) -> dict[str, Any] | None:
-    """What a change does not name stays as an earlier change has left it. None undoes all changes."""
+    """Keys that `changes` does not name keep their earlier values. None undoes all changes."""
     return None if changes is None else {**(before or {}), **changes}
 
 
@@ -188,7 +188,7 @@ def _request(requests: dict[str, Request], wish: Wish) -> None:
 
 
 def better_end(first: Ended, second: Ended) -> Ended:
-    """Of two ends of one shard the one that counts: succeeded > cancelled > failed, then the larger token, then
+    """Picks the better of two outcomes of one shard: succeeded > cancelled > failed, then the larger token, then
     the later one. After that the encoded bytes decide, so that all replicas agree.
     """
     return max(
@@ -205,7 +205,7 @@ def plan_of(run: RunFacts) -> Plan | None:
 
 def run_fact(facts: Mapping[Any, RunFact] | Iterable[RunFact]) -> RunFact | None:
     """The fact that determines the state of a run. None if no steward has started it."""
-    if type(facts) is dict and len(facts) == 1:  # the usual case, asked for each run that is kept
+    if type(facts) is dict and len(facts) == 1:  # the usual case, called for each run that is kept
         only: RunFact
         (only,) = facts.values()
         return only
@@ -241,13 +241,13 @@ def totals(run: RunFacts) -> Totals:
 def letters_of(task: TaskFacts, replay: str = "") -> list[tuple[str, Letter]]:
     """`(run, letter)` of the dead letters that are still listed, sorted by run and id.
 
-    A letter that was replayed with success leaves the list when the replay is published. replay: a run to treat
+    A dead letter that was replayed successfully leaves the list when the replay is published. replay: a run to treat
     as published.
     """
     runs = [run for name, run in task.runs.items() if run.cleared and (name == replay or _published(run))]
     cleared = {i for run in runs for i in run.cleared} | task.erased
     letters = sorted(task.letters().items())
-    latest = {i: name for (name, i), _ in letters}  # a retry meets them again
+    latest = {i: name for (name, i), _ in letters}  # a retry finds them again
     return [(name, letter) for (name, i), letter in letters if i not in cleared and latest[i] == name]
 
 
@@ -267,7 +267,7 @@ def fullest(task: TaskFacts) -> Summary | None:
 
 
 def collected(task: TaskFacts, generation: int, revision: int = 0) -> list[Collected]:
-    """What the runs of this generation have left since a revision, oldest first. For ranges see `covered`."""
+    """The state that this generation's runs have passed on since a revision, oldest first. For ranges see `covered`."""
     found = [one for summary in task.summaries for one in summary.collected]
     for name, run in task.runs.items():
         if (fact := run_fact(run.facts)) is not None:
@@ -280,7 +280,7 @@ def collected(task: TaskFacts, generation: int, revision: int = 0) -> list[Colle
 
 
 def notes(task: TaskFacts, generation: int, revision: int = 0) -> dict[str, Any]:
-    """What the plans of all published runs of this generation have noted since a revision. The latest counts."""
+    """The notes in the plans of this generation's published runs since a revision. The latest note wins."""
     return {name: note for one in collected(task, generation, revision) for name, note in one.notes.items()}
 
 

@@ -1,6 +1,6 @@
 """Carries a fact that may be too large for an envelope as compressed pieces. It counts when all of them are there.
 
-The key of a piece ends with a hash of the whole and its number. So pieces of different facts never mix.
+The key of a piece ends with a hash of the whole fact, then the piece's number. So pieces of different facts never mix.
 """
 
 import zlib
@@ -13,9 +13,9 @@ import xxhash
 from state.facts import Fact, Piece, Plan, encode, key_of
 
 SINCE = 2
-"""The protocol that brought pieces."""
+"""The protocol that introduced pieces."""
 LARGEST_FACT = 900 << 10
-"""Bytes of a fact that fits into an envelope."""
+"""The size of the largest fact that fits into an envelope, in bytes."""
 PIECE = 200 << 10
 LARGEST_WHOLE = 64 << 20
 
@@ -39,7 +39,7 @@ def of_plan(plan: Plan, *place: object) -> list[tuple[str, Fact]]:
 def assembled(
     waiting: dict[str, dict[int, bytes]], key: str, piece: Piece, kind: type[Whole]
 ) -> Whole | None:
-    """Adds a piece to those that wait. Returns the whole if no piece is missing. Raises ValueError, DecodeError."""
+    """Adds a piece to `waiting`. Returns the whole fact if no piece is missing. Raises ValueError, DecodeError."""
     name, _, number = key.rpartition("|")
     found = waiting.setdefault(name, {})
     found[int(number)] = piece.data

@@ -1,8 +1,8 @@
-"""Rebuilds the ledgers from the log at start, in whatever order the records lie there.
+"""Rebuilds the ledgers from the log at start, whatever the order of its records.
 
-A repaired log has gaps, and records that were fetched again lie at its end. An envelope that comes before an
-earlier one of its author is held back until that one arrives, from later in the log or from a replica. What is
-still held back is safe on disk but not applied; `Loader.behind` lists it.
+A repaired log has gaps, and records that were fetched again are at its end. An envelope that comes before an
+earlier one of its author is held back until that one arrives, from later in the log or from a replica. Envelopes that
+are still held back are safe on disk but not applied; `Loader.behind` lists them.
 
 Invariant: the order of the records does not change the ledgers.
 """
@@ -28,7 +28,7 @@ class Behind(NamedTuple):
 
 class Loader(Generic[Place]):
     """load: applies an envelope; returns None if an earlier one is missing (`Core.load`). keep: records where
-    an applied envelope lies.
+    an applied envelope is stored.
     """
 
     def __init__(self, load: Callable[[bytes], Name | None], keep: Callable[[Name, Place], None]) -> None:
@@ -56,9 +56,7 @@ class Loader(Generic[Place]):
             self._keep((slot, author, seq), place)
 
     def released(self, names: list[Name]) -> list[bytes]:
-        """The envelopes, in order, that can be applied now that the named ones have arrived. For use after the
-        start.
-        """
+        """The envelopes, in order, that can be applied now that the named ones have arrived. For use after startup."""
         found = []
         for slot, author, seq in names if self._held else ():
             held = self._held.get((slot, author), {})
@@ -69,11 +67,11 @@ class Loader(Generic[Place]):
         return found
 
     def held(self) -> list[Place]:
-        """Where the envelopes lie that are held back."""
+        """The locations of the envelopes that are held back."""
         return [place for held in self._held.values() for _, place in held.values()]
 
     def behind(self, head: Callable[[int, str], int]) -> list[Behind]:
-        """What is held back beyond `head(slot, author)`."""
+        """The envelopes that are held back beyond `head(slot, author)`."""
         waiting = []
         for (slot, author), held in sorted(self._held.items()):
             later = [seq for seq in held if seq > head(slot, author)]

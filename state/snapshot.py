@@ -23,7 +23,7 @@ class Kept(msgspec.Struct, frozen=True, array_like=True):
     """One fact. The numbers are set only for kinds that may be overwritten.
 
     client, clock: the CRDT entry that holds the value.
-    seq: the author's envelope that brought it. Of two values for a key the one with the larger `seq` is newer.
+    seq: the author's envelope that brought it. For the same key, a larger `seq` means a newer value.
     """
 
     key: str

@@ -1,11 +1,11 @@
 """Decides which facts a summary replaces, and takes them out of the index.
 
-No node may delete the fact of another. So the steward writes a `Summary` of a task's old runs. Each replica then
+No node may delete another node's fact. So the steward writes a `Summary` of a task's old runs. Each replica then
 ignores their facts, and leaves them out when it compacts. Digests cover envelopes, so replicas stay comparable.
 
-Invariant: a fact goes only if a summary has taken it into account. A summary names the last run of each writer that it
-has seen. So the runs from the other side of a partition stay until a later summary includes them. If both sides wrote
-a summary, both count until a later one replaces them. The order in which facts arrive does not matter.
+Invariant: a fact is removed only if a summary has taken it into account. A summary names the last run of each writer
+that it has seen. So the runs from the other side of a partition stay until a later summary includes them. If both sides
+wrote a summary, both count until a later one replaces them. The order in which facts arrive does not matter.
 """
 
 import re
@@ -16,11 +16,11 @@ from state.envelope import Writer
 from state.facts import Summary
 
 EVERY_WRITER = "*"
-"""In `Summary.through` after an import, which gives facts another writer."""
+"""Stands for all writers in `Summary.through`. An import sets it, because it gives facts a new writer."""
 
 
 def by_schedule(run: str) -> bool:
-    """Whether the schedule has started the run with this id. Otherwise a user has."""
+    """Whether the run with this id was started by the schedule rather than by a user."""
     return "-" not in run or "-timed-" in run
 
 
@@ -31,12 +31,12 @@ def revision_of(run: str) -> int | None:
 
 
 def is_past(summaries: Iterable[Summary], run: str) -> bool:
-    """Whether the run is over, and no longer listed."""
+    """Whether the run has ended and is no longer listed."""
     return any(run <= one.last if by_schedule(run) else run in one.requested for one in summaries)
 
 
 def replaced(summaries: Iterable[Summary], kind: str, run: str, writer: str) -> bool:
-    """Whether the fact with these parts in its key is not needed. The key of a summary has its name as `run`."""
+    """Whether a summary replaces the fact with these key parts. For a summary's own key, `run` is its name."""
     if kind == "s":
         number, _, first_writer = run.partition("-")
         return any(int(number) <= one.replaces.get(first_writer, 0) for one in summaries)

@@ -1,10 +1,11 @@
-"""A window on any node: `collect top`.
+"""`collect top`: a live view of the mesh, through any node.
 
-It reads the HTTP API only and holds no truth: a snapshot is fetched (`watcher`, `pages`), turned into rows
-(`view`, pure), drawn (`panels`, `frame`, pure), and keys change what is looked at (`keys`, pure);
-`app` is the loop around them.
-When the node it talks to dies it goes on with another member, whose address it learnt from the cluster,
-and the header shows the age of what is on the screen.
+It uses only the HTTP API and stores nothing. `watcher` and `pages` fetch a snapshot, `view` turns it into rows,
+`panels` and `frame` draw them, and `keys` changes what is shown. All but the first two are pure. `app` is the loop
+around them.
+
+If its node dies, it switches to another member, whose address it learned from the cluster. The header shows the age of
+the data on the screen.
 
 May import: node.client.client, node.schema, rich.
 """

@@ -14,7 +14,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="collect top", description="Watch collection meshes live.")
     parser.add_argument("--url", action="append", metavar="URL", help="a node; may be repeated")
     parser.add_argument("--readonly", action="store_true", help="no key changes anything")
-    parser.add_argument("--once", action="store_true", help="print one frame and end")
+    parser.add_argument("--once", action="store_true", help="print one frame and exit")
     given = parser.parse_args()
 
     from rich.console import Console

@@ -1,4 +1,4 @@
-"""The loop of `collect top`: fetch, draw, obey keys."""
+"""The loop of `collect top`: fetch, draw, handle keys."""
 
 import asyncio
 import sys
@@ -18,9 +18,9 @@ from tui.view import Control, Looking, tab
 from tui.watcher import Watcher
 
 INTERVAL = 0.5
-"""Seconds between two fetches, and between two frames that no key asked for."""
+"""Seconds between fetches, and between redraws when no key is pressed."""
 GLANCE = 2.0
-"""Seconds between two glances at the meshes that are not looked at."""
+"""Seconds between fetches for the meshes that are not on the screen."""
 
 
 async def once(meshes: Sequence[Mesh], console: Console) -> int:
@@ -66,7 +66,7 @@ def _frame(found: Sequence[Watcher], looking: Looking, height: int) -> Renderabl
 
 
 class App:
-    """The state of the screen, and what runs beside it: fetching, events, controls under way."""
+    """The state of the screen, and its background work: fetching, events, and pending control requests."""
 
     def __init__(self, watchers: Sequence[Watcher], screen: Live, looking: Looking) -> None:
         self.watchers = watchers
@@ -98,7 +98,7 @@ class App:
             await asyncio.gather(*beside, stop, *self.controls, return_exceptions=True)
 
     async def fetch(self) -> None:
-        """Fetch again and again, for at most a quarter of the time: many tasks are much work for the nodes."""
+        """Fetch repeatedly, for at most a quarter of the time, because listing many tasks is costly for the nodes."""
         while True:
             began = monotonic()
             self.wake.clear()

@@ -26,13 +26,13 @@ from tui.panels import (
 from tui.view import Looking, Snapshot, Tab
 
 SMALL = 20
-"""Lines for tasks and events below which the tasks need them all."""
+"""With at most this many lines for tasks and events, the events panel is hidden."""
 
 
 def frame(
     snapshot: Snapshot, looking: Looking, now: float, height: int, several: Sequence[Tab] = ()
 ) -> RenderableType:
-    """`height`: lines of the terminal; never more are drawn. `several`: the meshes watched, where there are more."""
+    """`height`: the terminal's lines, which are never exceeded. `several`: the tabs, if several meshes are watched."""
     if several:
         return Group(tabs(several), frame(snapshot, looking, now, height - 1))
     top = view.header(snapshot, now)
@@ -114,7 +114,7 @@ def _node_facts(node: Node) -> Panel:
 
 
 def _facts(title: str, facts: Mapping[str, object]) -> Panel:
-    """A line for each."""
+    """A panel with one line per fact."""
     table = Table.grid(Column(no_wrap=True), Column(no_wrap=True, ratio=1), padding=(0, 3), expand=True)
     for name, value in facts.items():
         table.add_row(name, value if isinstance(value, Text) else plain(str(value)))

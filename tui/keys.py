@@ -1,4 +1,4 @@
-"""What a key does: the next thing looked at, and the action it asks for. Pure."""
+"""Handles a key press: decides what to show next, and which action to request. Pure."""
 
 from typing import Any, NamedTuple
 
@@ -34,7 +34,7 @@ ENDED = frozenset({"failed", "partial", "cancelled"})
 
 
 class Quit(NamedTuple):
-    """Leave."""
+    """The user wants to quit."""
 
 
 def press(looking: Looking, key: str, snapshot: Snapshot) -> tuple[Looking, Quit | Control | None]:
@@ -71,7 +71,7 @@ def _obey(looking: Looking, key: str, snapshot: Snapshot) -> Looking:
 
 
 def selected_task(looking: Looking, snapshot: Snapshot) -> str | None:
-    """The id of the task under the cursor, or of the one looked into."""
+    """The id of the task under the cursor, or of the open task."""
     if looking.page is not None:
         return looking.page.ref or None
     if looking.place == "task":
@@ -102,7 +102,7 @@ def _type(looking: Looking, typed: str, key: str) -> Looking:
 
 
 def _command(looking: Looking, typed: str, key: str, snapshot: Snapshot) -> Looking:
-    """The beginning of a view's name is enough."""
+    """A prefix of a view's name is enough."""
     if key != "enter":
         return replace(looking, command=None if key == "esc" else _edited(typed, key))
     looking, (word, _, value) = replace(looking, command=None), typed.strip().partition(" ")

@@ -20,7 +20,7 @@ class Mesh(msgspec.Struct, frozen=True):
 
 @asynccontextmanager
 async def watchers(meshes: Sequence[Mesh]) -> AsyncIterator[list[Watcher]]:
-    """One for each mesh, in their order."""
+    """One watcher per mesh, in the same order."""
     async with AsyncExitStack() as stack:
         yield [
             Watcher(await stack.enter_async_context(Client(mesh.urls, mesh.token)), monotonic, mesh.name)

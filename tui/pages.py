@@ -1,4 +1,4 @@
-"""Views that are lines of text: more about one task, and the views behind `:`."""
+"""Views that are lines of text: more about one task, and the views that `:` opens."""
 
 from collections.abc import Awaitable, Callable
 

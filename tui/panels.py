@@ -1,12 +1,10 @@
-"""Which colour a state has, and how a share is drawn as a bar.
+"""Draws the parts of the screen.
 
-The top lines: health, rates, backlog, sparkline, the source and the age of what is shown.
-
-The members of the mesh: state, slots, load.
-
-Tasks with their progress, and the shards of one.
-
-The last events, the help, and the bottom line.
+- state colours and progress bars
+- the header: health, rates, backlog, sparkline, and the source and age of the data
+- the members of the mesh: state, slots, load
+- tasks with their progress, and the shards of one task
+- the latest events, the help, and the bottom line
 """
 
 from collections.abc import Mapping, Sequence
@@ -37,11 +35,11 @@ COLOURS = {
 }
 
 FRAME = 3
-"""Lines of a list beside its rows: two borders and the column names."""
+"""Lines that a list needs in addition to its rows: two borders and the column names."""
 SHORTEST = 10
-"""Characters of a name or a note that is cut."""
+"""Minimum width of a truncated name or note, in characters."""
 WIDE = 120
-"""Characters of a terminal that has room for the columns in `SPARE`."""
+"""The terminal width from which the columns in `SPARE` are shown."""
 SPARE = frozenset({"region", "memory", "slots", "queued", "mode", "pr", "steward", "attempt", "position"})
 NUMBERS = frozenset(
     {"memory", "slots", "running", "queued", "records/s", "pr", "records", "rate", "eta", "attempt"}
@@ -53,7 +51,7 @@ def state(word: str) -> Text:
 
 
 def plain(text: str) -> Text:
-    """Text from elsewhere: no markup, and no control characters that the terminal would obey."""
+    """Untrusted text, without markup or control characters that the terminal would interpret."""
     return Text("".join(c if c.isprintable() else "·" for c in text))
 
 
@@ -66,7 +64,7 @@ def bar(share: float | None, width: int = 16) -> Text:
 
 
 def tabs(several: Sequence[Tab]) -> RenderableType:
-    """One line."""
+    """The tabs, on one line."""
     line = Text("  ", no_wrap=True, overflow="ellipsis").join(
         Text.assemble(plain(f" {one.title} "), style=_style(one)) for one in several
     )
@@ -107,8 +105,8 @@ def header(row: Header) -> RenderableType:
 class Listing:
     """A framed list with room for `height` rows. Each row has its number and its cells.
 
-    The column without a name takes the room that is left. Its text for the marked row also stands in the lower border.
-    `cursor`: the row to mark, None if this list has not the focus.
+    The column without a name takes the remaining width. Its text for the marked row is also shown in the lower border.
+    `cursor`: the row to mark, None if this list does not have the focus.
     """
 
     columns: Sequence[str]
@@ -146,7 +144,7 @@ class Listing:
 
 
 def _shortened(name: Text | str, width: int) -> Text | str:
-    """Without its middle, because ids differ at their ends."""
+    """Shorten a name by cutting out its middle, because ids differ at their ends."""
     return name if len(name) <= width else Text.assemble(name[: (width - 1) // 2], "…", name[-(width // 2) :])
 
 
@@ -185,7 +183,7 @@ def _task(row: TaskRow, marks: frozenset[str]) -> list[Text | str]:
 
 
 def shards(rows: Sequence[ShardRow], states: Mapping[str, int], *, height: int, cursor: int) -> Listing:
-    """`states`: of all shards. The rows may be only the first."""
+    """`states`: the counts over all shards. `rows` may hold only the first shards."""
     columns = ("shard", "state", "node", "attempt", "from .. to", "position", "records", "")
     shown = [(at, _shard(rows[at])) for at in window(len(rows), cursor, height)]
     title = "  ".join(["shards", *(f"{count:,} {name}" for name, count in states.items())])
@@ -216,7 +214,7 @@ def help_page() -> Panel:
 
 
 def bottom(looking: Looking, snapshot: Snapshot) -> Text:
-    """One line."""
+    """The bottom line."""
     line = plain(_bottom(looking, snapshot))
     line.no_wrap, line.overflow, line.style = True, "ellipsis", "bold yellow" if looking.asking else ""
     return line

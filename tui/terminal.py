@@ -1,4 +1,4 @@
-"""The keyboard: bytes of a terminal in raw mode as the names of keys."""
+"""The keyboard: turns the bytes from a terminal in raw mode into key names."""
 
 import os
 import re
@@ -32,15 +32,15 @@ _KEY = re.compile(r"\x1b(?:\[\[?|O)[0-9;]*[A-Za-z~]|.", re.DOTALL)
 
 
 def keys(data: bytes) -> list[str]:
-    """The keys in what was read at once; sequences that mean nothing here are left out."""
+    """The keys in one read. Unknown sequences are left out."""
     found = [NAMES.get(part, part) for part in _KEY.findall(data.decode(errors="ignore"))]
     return [key for key in found if (len(key) > 1 and key.isalpha()) or (len(key) == 1 and key.isprintable())]
 
 
 @contextmanager
 def keyboard() -> Iterator[Callable[[], list[str] | None]]:
-    """While inside, keys come at once and unechoed. Gives a function that reads those pressed, and None when the
-    terminal is gone.
+    """Inside the block, keys arrive immediately and without echo. Yields a function that returns the pressed keys, or
+    None once the terminal is gone.
     """
     fd = sys.stdin.fileno()
     before = termios.tcgetattr(fd)

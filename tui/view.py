@@ -31,10 +31,10 @@ class Control(NamedTuple):
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """What was last heard. `fetched`: when (seconds of the caller's clock), None: nothing yet.
+    """The latest data from the mesh. `fetched`: when, in seconds of the caller's clock; None before the first answer.
 
-    `task`, `shards`: of the task that is looked at. `history`: records/s of the last answers, oldest first.
-    `url`: the node that answered. `trouble`: why the last attempt brought nothing, None when it did.
+    `task`, `shards`: the open task and its shards. `history`: records/s of the last answers, oldest first.
+    `url`: the node that answered. `trouble`: why the last attempt failed; None if it succeeded.
     `lines`: the text of `page`. `unsorted`: the nodes have too many tasks to sort them all.
     """
 
@@ -57,7 +57,7 @@ class Looking(msgspec.Struct, frozen=True, kw_only=True):
 
     `typing`: the filter as it is being typed, None when it is not. `command`: the same for what follows `:`.
     `asking`: what the user must confirm. `page`: covers the place; `scroll` is its first line. `marks`: ids of tasks.
-    `mesh`: which of `meshes` watched ones. `cursor_before`: the row of the list to which Esc returns.
+    `mesh`: which of the `meshes` is shown. `cursor_before`: the row of the list to which Esc returns.
     """
 
     place: Place = "cluster"
@@ -82,7 +82,7 @@ class Looking(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Tab(NamedTuple):
-    """How one of several meshes is, in a few words. `here`: it is the one looked at."""
+    """A short status of one of several meshes. `here`: this mesh is on the screen."""
 
     title: str
     sick: bool
@@ -119,7 +119,7 @@ class MemberRow(NamedTuple):
 
 
 class TaskRow(NamedTuple):
-    """`trouble`: a word for what its state does not tell: late, failed or unusual."""
+    """`trouble`: a word for a problem that the state does not show: late, failed or unusual."""
 
     id: str
     name: str
@@ -172,7 +172,7 @@ def header(snapshot: Snapshot, now: float) -> Header:
 
 
 def tab(number: int, name: str, snapshot: Snapshot, now: float, *, here: bool) -> Tab:
-    """`number`: the key that leads to it."""
+    """`number`: the key that selects the mesh."""
     row = header(snapshot, now)
     warned = f", {len(row.warnings)} warnings" if row.warnings else ""
     return Tab(f"{number} {name}: {row.health}{warned}", row.sick or row.stale, here)
@@ -308,7 +308,7 @@ def _remark(task: Task) -> str:
 
 
 def expected(task: Task) -> dict[str, str]:
-    """What earlier runs predict, by its title."""
+    """What earlier runs predict, keyed by label."""
 
     def band(of: Band, text: Callable[[float], str]) -> str:
         low, high = text(of.low), text(of.high)
@@ -321,7 +321,7 @@ def expected(task: Task) -> dict[str, str]:
 
 
 def shards(snapshot: Snapshot) -> list[ShardRow]:
-    """The shards of the task that is looked at: the unfinished ones first."""
+    """The shards of the open task, unfinished ones first."""
     names = {node.id: node.name for node in snapshot.cluster.nodes} if snapshot.cluster else {}
     order = {state: rank for rank, state in enumerate(("running", "leased", "failed", "pending"))}
     ranked = sorted(snapshot.shards, key=lambda shard: (order.get(shard.state, 9), shard.id))

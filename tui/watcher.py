@@ -17,11 +17,11 @@ PAGE = 1000
 """Tasks in one answer, at most."""
 EVENTS = 500
 RETRY = 2.0
-"""Seconds until the events are asked for again after no node gave them."""
+"""Seconds before reconnecting to the event stream after it ends or fails."""
 
 
 class Watcher:
-    """Holds the last snapshot. `clock`: seconds, monotonic. `name`: of the mesh."""
+    """Holds the last snapshot. `clock`: seconds, monotonic. `name`: the mesh's name."""
 
     def __init__(self, client: Client, clock: Callable[[], float], name: str = "") -> None:
         self.client = client
@@ -31,7 +31,7 @@ class Watcher:
         self.events: deque[str] = deque(maxlen=EVENTS)
 
     async def refresh(self, looking: Looking, rows: int) -> None:
-        """Fetch what `looking` needs, and `rows` tasks below the cursor. If no node answers, what was known stays."""
+        """Fetch what `looking` needs, and `rows` tasks below the cursor. If no node answers, the old data stays."""
         try:
             cluster = await self.client.cluster()
             shown = await self._shown(looking, cluster, rows)
@@ -61,7 +61,7 @@ class Watcher:
     async def _tasks(self, looking: Looking, cluster: Cluster, rows: int) -> tuple[list[Task], bool]:
         """The nodes filter by state, name and tenant, and sort. Also returns whether they had too many to sort all.
 
-        They know no filter for ids and stewards, so a whole page of tasks is searched for those here.
+        They cannot filter by id or steward, so a whole page of tasks is fetched and searched here.
         """
         words = looking.filter.lower().split()
         states = [word for word in words if word in TASK_STATES]
@@ -109,7 +109,7 @@ class Watcher:
             return [str(error)]
 
     async def control(self, action: str, *refs: str) -> str:
-        """Carry out a `Control`. Returns what to say of it."""
+        """Carry out a `Control`. Returns the message to show."""
         done, refused = [], []
         for ref in refs:
             try:
@@ -133,7 +133,7 @@ class Watcher:
         return f"{task.name or task.id}: {action}"
 
     async def follow(self) -> None:
-        """Collect events for ever, from whichever node gives them."""
+        """Collect events forever, from whichever node answers."""
         while True:
             try:
                 async for event in self.client.events():

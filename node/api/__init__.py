@@ -1,10 +1,10 @@
-"""The HTTP API of a node, without its operations: each service in `node/services` brings the routes of its own.
+"""The HTTP API of a node, without its operations: each service in `node/services` brings its own routes.
 
-app.py           the application of a list of routes; turns refusals and errors into problems
-access.py        access tokens; refuses what a role may not do
+app.py           builds the application from a list of routes; turns refusals and errors into problems
+access.py        access tokens; refuses requests that a role does not allow
 auth.py          the API token; refuses requests without a token
 certificate.py   the certificate, read again when it is renewed
-connections.py   how many connections and bodies the clients may hold
+connections.py   limits on client connections and request bodies
 openapi.py       /openapi.json, made from the routes
 request.py       reads and checks bodies and parameters
 response.py      JSON, lines and streams as answers

@@ -1,7 +1,7 @@
 """What the bearer of an access token may do.
 
 Each route names a role. A viewer reads, an operator also changes tasks, and an admin may do everything.
-The token of a tenant has its role in that tenant alone. A route is closed to it unless the route names a scope.
+A tenant's token has its role only in that tenant. It can use a route only if the route names a scope.
 """
 
 import asyncio
@@ -20,18 +20,18 @@ EVERY = 0.25
 
 
 class TokenBearers:
-    """The clients with access tokens. A connection ends soon after its token expires or is revoked, streams too."""
+    """Tracks clients with access tokens. Connections and streams end soon after a token expires or is revoked."""
 
     def __init__(self, tokens: AccessTokens) -> None:
         self._tokens = tokens
         self._connected: dict[Any, bytes] = {}
 
     def release(self, request: web.Request) -> None:
-        """Forget who used the connection before: a proxy sends requests of several clients over one."""
+        """Forget the connection's previous token: a proxy sends the requests of several clients over one connection."""
         self._connected.pop(request.protocol, None)
 
     def caller(self, request: web.Request, text: str) -> Caller | None:
-        """The owner of this token. None: it is no access token. Raises Refused 401."""
+        """The owner of this token, or None if the text is not an access token. Raises Refused 401."""
         if not text.startswith(PREFIX):
             return None
         now, key = time.time(), verifier_of(text)
@@ -80,7 +80,7 @@ def require_role(caller: Caller, route: Route) -> None:
 
 
 def require_scope(request: web.Request, route: Route) -> None:
-    """Raises Refused 403 if the token of a tenant asks for the whole mesh, or names another tenant."""
+    """Raises Refused 403 if a tenant's token asks for the whole mesh, or names another tenant."""
     own = own_tenant(request)
     if own is None:
         return

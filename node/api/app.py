@@ -1,5 +1,5 @@
-"""The HTTP application of a list of routes. One middleware gives every request an id, asks the guards, and turns
-errors into problems.
+"""Builds the HTTP application from a list of routes. One middleware gives every request an id, runs the guards, and
+turns errors into problems.
 """
 
 import logging
@@ -27,9 +27,9 @@ _KINDS = {404: "no-such-path", 405: "method", 413: "too-large", 415: "media-type
 
 
 async def name_answer(request: web.Request, response: web.StreamResponse) -> None:
-    """Put request id and node on every answer, streams too."""
+    """Add the request id and the node id to every answer, including streams."""
     response.headers["X-Request-Id"] = request.get(REQUEST_ID) or _request_id(request)
-    response.headers["Server"] = "collect-node"  # aiohttp names its version
+    response.headers["Server"] = "collect-node"  # aiohttp's default reveals its version
     response.headers["X-Collect-Node"] = request.app[CONTEXT].node_id
     response.headers.setdefault("Cache-Control", "no-store")
     response.headers["X-Content-Type-Options"] = "nosniff"
@@ -41,15 +41,15 @@ def _request_id(request: web.Request) -> str:
 
 
 Guard = Callable[[web.Request], Awaitable[None]]
-"""Raises Refused for a request that may not go on."""
+"""Raises Refused to reject a request."""
 
 
 Witness = Callable[[web.Request, web.StreamResponse], None]
-"""Told of each request and its answer."""
+"""Called with each request and its answer."""
 
 
 def problem_middleware(guards: Sequence[Guard], witnesses: Sequence[Witness]) -> Middleware:
-    """The one middleware: asks the guards, turns refusals, aiohttp's errors and bugs into problems, and tells the
+    """The only middleware. It runs the guards, turns refusals, aiohttp's errors and bugs into problems, and calls the
     witnesses.
     """
 
@@ -76,7 +76,7 @@ async def _answered(request: web.Request, handler: Handler, guards: Sequence[Gua
         return _http_answer(request, error)
     except (ConnectionError, web.RequestPayloadError):
         return problem_answer(
-            request, problem(400, "broken-body", "the body broke off, or is not as encoded")
+            request, problem(400, "broken-body", "the body is incomplete or wrongly encoded")
         )
     except Exception:
         log.exception("request %s failed: %s %s", request[REQUEST_ID], request.method, request.path)
@@ -95,7 +95,7 @@ def problem_answer(request: web.Request, told: Problem, *, retry_after: float | 
 
 
 def _http_answer(request: web.Request, error: web.HTTPException) -> web.StreamResponse:
-    """Aiohttp's own refusals. OPTIONS on a known path is answered, without any cross-origin permission."""
+    """Convert aiohttp's own refusals. OPTIONS on a known path is answered, without any cross-origin permission."""
     allow = error.headers.get("Allow")
     if isinstance(error, web.HTTPMethodNotAllowed) and request.method == "OPTIONS":
         return web.Response(status=204, headers={"Allow": ", ".join(sorted(error.allowed_methods))})
@@ -112,7 +112,7 @@ def _detail(request: web.Request, error: web.HTTPException) -> str:
             return f"there is nothing at {request.path[:200]}; /openapi.json lists what there is"
         case web.HTTPMethodNotAllowed():
             return (
-                f"{request.method[:20]} is not allowed here, but {', '.join(sorted(error.allowed_methods))}"
+                f"{request.method[:20]} is not allowed here; use {', '.join(sorted(error.allowed_methods))}"
             )
         case web.HTTPRequestEntityTooLarge():
             return error.text or error.reason
@@ -121,7 +121,7 @@ def _detail(request: web.Request, error: web.HTTPException) -> str:
 
 
 MAX_BODY = 1024 * 1024
-"""Bytes of any body but a batch's."""
+"""Maximum bytes in a request body, except for a batch."""
 
 
 def create_app(
@@ -133,7 +133,8 @@ def create_app(
     guards: Sequence[Guard] = (),
     witnesses: Sequence[Witness] = (),
 ) -> web.Application:
-    """The application of these routes. `parts`: what their handlers ask for. `guards`: may refuse any request.
+    """Build the application from these routes. `parts`: the objects that their handlers ask for. `guards`: may refuse
+    any request.
     `witnesses`: see each answer.
 
     Raises ValueError if two routes have the same method and path.

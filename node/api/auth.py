@@ -1,11 +1,11 @@
-"""Every request needs a token, except for open routes: the token of the API, or an access token (`node.api.access`). A
+"""Every request needs a token, except for open routes: the API token, or an access token (`node.api.access`). A
 browser has a session instead, which stands for its token (`node.api.sessions`).
 
-A node makes the token of the API from the key of its mesh. So one token works on all nodes of the mesh, and `collect`
-can go on with another node when one fails. The node writes it to `api.token` in its data directory, which only its own
-user can read. `http.token_file` replaces it. A new key of the mesh, or a new `http.token_file`, counts within seconds.
+A node derives the API token from the mesh key. So one token works on all nodes of the mesh, and `collect`
+can switch to another node when one fails. The node writes it to `api.token` in its data directory, which only its own
+user can read. `http.token_file` replaces it. A new mesh key or a changed `http.token_file` takes effect within seconds.
 
-Away from loopback HTTP also needs TLS, or `http.insecure = true` if something else encrypts.
+On any address other than loopback, HTTP also needs TLS, or `http.insecure = true` if something else encrypts.
 """
 
 import asyncio
@@ -78,7 +78,7 @@ class ApiToken:
                 log.warning("the API keeps its old token: %s", error)
 
     async def check(self, request: web.Request) -> None:
-        """Refuse a request without a valid token, or whose role may not do it."""
+        """Refuse a request unless it has a valid token with a sufficient role."""
         route = route_of(request)
         self._bearers.release(request)
         try:
@@ -129,7 +129,7 @@ def check_exposure(bind: str, *, tls: bool, insecure: bool) -> None:
 
 
 def read_token(path: Path) -> str:
-    """The token in a file of one line. Raises ExposureError if it cannot be sent, or is easy to guess."""
+    """The token in a file of one line. Raises ExposureError if it is not fit for a header or is easy to guess."""
     try:
         text = path.read_text("ascii").strip()
     except OSError as error:

@@ -21,10 +21,9 @@ class TlsError(ValueError):
 
 
 class Certificate:
-    """Chain and key (PEM) of the API. Raises TlsError where they cannot be used at the start.
+    """The API's certificate chain and key (PEM). Raises TlsError if they are unusable at startup.
 
-    `context` is for the server; each handshake takes the newest pair that could be loaded, and connections that
-    are open keep theirs.
+    `context` is for the server. Each handshake uses the newest pair that could be loaded. Open connections keep theirs.
     """
 
     def __init__(self, cert: Path, key: Path) -> None:
@@ -34,13 +33,13 @@ class Certificate:
         self.context.sni_callback = self._hand_over
 
     async def follow(self) -> None:
-        """Look at the files for as long as the node runs."""
+        """Watch the files for as long as the node runs."""
         while True:
             await asyncio.sleep(EVERY)
             self.check()
 
     def check(self) -> None:
-        """Take the files if they have changed; the old pair stays where the new one cannot be used."""
+        """Reload the files if they have changed. If the new pair is unusable, keep the old one."""
         stamp = self._stamp()
         if stamp == self._seen:
             return
@@ -48,7 +47,7 @@ class Certificate:
         try:
             self._newest = load_tls(self._cert, self._key)
         except TlsError as error:
-            log.warning("%s; the API goes on with the certificate that it had", error)
+            log.warning("%s; the API keeps its previous certificate", error)
         else:
             log.info("new connections to the API use the renewed certificate %s", self._cert)
 

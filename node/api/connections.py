@@ -1,8 +1,8 @@
-"""How much the clients of a node may hold of it.
+"""Limits the connections and memory that clients can tie up on a node.
 
 A silent connection costs its sender nothing. So the server turns nobody away. When it is full, a new connection
-replaces the oldest connection without a request under way, or the oldest of all. With TLS a connection counts when its
-handshake is over. Until then, for `server.HANDSHAKE` seconds at most, it costs an open file.
+replaces the oldest idle connection, or else the oldest of all. A TLS connection counts once its handshake is
+complete. Until then it costs one open file, for at most `server.HANDSHAKE` seconds.
 """
 
 import asyncio
@@ -14,14 +14,14 @@ from aiohttp import web
 from node.problems import Refused, refuse
 
 FREE = 64 * 1024
-"""Bytes of a body that count for nothing: the largest task is as long."""
+"""Bytes of each body that do not count against `ROOM`. This is the size of the largest task."""
 ROOM = 128 * 1024 * 1024
-"""Bytes that all longer bodies may hold while they arrive: eight whole batches."""
+"""Total bytes that longer bodies may hold while they arrive: eight full batches."""
 RETRY_AFTER = 1.0
 
 
 class ConnectionLimits:
-    """The connections of one server and the bodies on them."""
+    """Tracks the connections of one server and the bodies arriving on them."""
 
     def __init__(self) -> None:
         self._busy: set[web.RequestHandler] = set()
@@ -29,7 +29,7 @@ class ConnectionLimits:
 
     @contextlib.contextmanager
     def busy(self, connection: web.RequestHandler | None) -> Iterator[None]:
-        """While a request is under way. None: the connection is gone."""
+        """Mark the connection as busy during a request. None: the connection is gone."""
         if connection is None:
             yield
             return
@@ -40,7 +40,7 @@ class ConnectionLimits:
             self._busy.discard(connection)
 
     def admit(self, server: web.Server, most: int) -> asyncio.Protocol:
-        """The protocol of a new connection; the place of another is taken where there are `most`."""
+        """Return the protocol for a new connection. If `most` are already open, close one to make room."""
         there = {connection: connection.transport for connection in server.connections}
         if len(there) < most:
             return server()
@@ -51,7 +51,7 @@ class ConnectionLimits:
 
     @contextlib.contextmanager
     def body(self) -> Iterator["Body"]:
-        """While a body arrives."""
+        """Account for a body's memory while it arrives."""
         body = Body(self)
         try:
             yield body
@@ -59,21 +59,21 @@ class ConnectionLimits:
             self._held -= body.held
 
     def hold(self, size: int) -> None:
-        """Raises Refused 503 where the bodies that are arriving hold too much already."""
+        """Reserve `size` bytes. Raises Refused 503 if arriving bodies already hold too much."""
         if self._held + size > ROOM:
             raise _full()
         self._held += size
 
 
 class Body:
-    """What one body holds."""
+    """The memory reserved for one request body."""
 
     def __init__(self, limits: ConnectionLimits) -> None:
         self._limits = limits
         self.held = 0
 
     def grow(self, size: int) -> None:
-        """So many bytes have arrived. Raises Refused 503 where there is no room for them."""
+        """Record that `size` bytes have arrived so far. Raises Refused 503 if there is no room for them."""
         more = max(0, size - FREE) - self.held
         if more > 0:
             self._limits.hold(more)
@@ -81,7 +81,7 @@ class Body:
 
 
 def _full() -> Refused:
-    # Not built where it is raised: a name for it there, in a frame of its own traceback, would keep the body.
+    # Do not build this where it is raised: a local there would form a cycle with the traceback and keep the body alive.
     refused = refuse(503, "busy", "too many large bodies are arriving at once: send this one again")
     refused.retry_after = RETRY_AFTER
     return refused

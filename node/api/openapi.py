@@ -15,16 +15,16 @@ from node.api.route import CONTEXT, JSON, NDJSON, PROBLEM, Parameter, Route
 from node.schema import Problem
 
 COMMON_PROBLEMS = (400, 401, 500)
-"""What any operation but the probes may be refused with."""
+"""Error statuses that any operation except the probes can return."""
 SECURITY = {
     "type": "http",
     "scheme": "bearer",
-    "description": "The API token, or an access token. An operation names the least role that it needs: viewer, "
+    "description": "The API token, or an access token. An operation names the lowest role that it needs: viewer, "
     "operator or admin. The API token has the role admin.",
 }
 BODIED = frozenset({"POST", "PUT", "PATCH"})
 BODY_PROBLEMS = (408, 413)
-"""The same for an operation with a body: too slow, too large."""
+"""Further statuses for an operation with a body: too slow, too large."""
 
 _VARIABLE = re.compile(r"\{(\w+)(?::([^}]*))?\}")
 _REF = "#/components/schemas/{name}"
@@ -75,7 +75,7 @@ def _shapes(routes: Sequence[Route]) -> list[Any]:
 
 
 def _path(route: Route) -> str:
-    """OpenAPI's form of a path: a variable of one value is that value."""
+    """The path in OpenAPI's form. A variable with only one possible value is replaced by that value."""
     return _VARIABLE.sub(lambda match: match[2] or "{" + match[1] + "}", route.path)
 
 
@@ -146,7 +146,7 @@ def problems_of(route: Route) -> set[int]:
 
 
 def _content(route: Route, shape: Any, known: dict[str, Any]) -> dict[str, Any]:
-    """Lines have no schema of their own: each is an item of the list."""
+    """NDJSON has no schema of its own: each line is an item of the list."""
     return {
         media: {"schema": {"type": "string"} if media == NDJSON else known[repr(shape)]}
         for media in route.answer_media

@@ -1,6 +1,6 @@
-"""What handlers read from a request: body, parameters, headers; each error names the part that is wrong.
+"""Reads the body, parameters and headers of a request. Each error names the part that is wrong.
 
-What requests carry beside a task.
+Also defines the request bodies other than tasks.
 """
 
 import asyncio
@@ -25,9 +25,9 @@ from node.spec.units import with_numbers
 S = TypeVar("S", bound=msgspec.Struct)
 
 BODY_TIMEOUT = 30.0
-"""Seconds in which a body must have arrived, so that a slow sender holds nothing for long."""
+"""Seconds allowed for a body to arrive, so that a slow sender cannot hold resources for long."""
 MAX_LIMIT = 1000
-"""Items of one page."""
+"""Maximum items on one page."""
 
 _KEY = re.compile(r"[\x21-\x7e]{1,128}")
 _TRUE = {"true": True, "1": True, "false": False, "0": False}
@@ -36,7 +36,7 @@ _TRUE = {"true": True, "1": True, "false": False, "0": False}
 async def read_body(request: web.Request) -> bytes:
     """The whole body, within the application's size limit."""
     if request.content.is_eof() and request.content.total_bytes <= FREE:
-        return request.content.read_nowait()  # it has come with the headers
+        return request.content.read_nowait()  # it arrived with the headers
     body = bytearray()
     try:
         with request.app[CONNECTIONS].body() as held:
@@ -62,7 +62,7 @@ def decode_json(body: bytes) -> Any:
 
 
 def decode_task(request: web.Request, body: bytes) -> Any:
-    """The value of a body that is a task, in TOML if the client says so."""
+    """Decode a task from the body: TOML if the content type says so, otherwise JSON."""
     if request.content_type != TOML:
         return decode_json(body)
     try:
@@ -72,7 +72,7 @@ def decode_task(request: web.Request, body: bytes) -> Any:
 
 
 async def read_table(request: web.Request, shape: type[S]) -> tuple[S, dict[str, Any]]:
-    """The body as `shape`, and as it was sent; absent, it is an empty table. Every error is reported."""
+    """Return the body both as `shape` and as sent. A missing body is an empty table. Every error is reported."""
     body = await read_body(request)
     table = decode_json(body) if body else {}
     problems = Problems()
@@ -83,7 +83,7 @@ async def read_table(request: web.Request, shape: type[S]) -> tuple[S, dict[str,
 
 
 def given(section: msgspec.Struct, table: dict[str, Any]) -> dict[str, Any]:
-    """What the sender gave, defaults and nulls too, with the values that `section` has for it."""
+    """The fields that the sender gave, including defaults and nulls, with their values from `section`."""
     values: dict[str, Any] = {}
     for field in msgspec.structs.fields(section):
         if field.encode_name in table:
@@ -103,7 +103,7 @@ def check_parameters(request: web.Request, *known: str) -> None:
 
 
 def parameter_int(request: web.Request, name: str, *, low: int, high: int) -> int | None:
-    """A whole number within [low, high]; None where the parameter is absent."""
+    """A whole number within [low, high]; None if the parameter is absent."""
     text = request.query.get(name)
     if text is None:
         return None
@@ -121,7 +121,7 @@ def parameter_flag(request: web.Request, name: str) -> bool:
 
 
 def if_match(request: web.Request) -> int | None:
-    """The revision of If-Match; None where it is absent or "*"."""
+    """The revision of If-Match; None if it is absent or "*"."""
     text = request.headers.get("If-Match", "*").strip().removeprefix("W/").strip('"')
     if text == "*":
         return None
@@ -131,7 +131,7 @@ def if_match(request: web.Request) -> int | None:
 
 
 def idempotency_key(request: web.Request) -> str:
-    """The request's key; one is made where the client sent none."""
+    """The request's Idempotency-Key, or a new one if the client sent none."""
     return given_key(request) or uuid.uuid4().hex
 
 
@@ -144,7 +144,7 @@ def given_key(request: web.Request) -> str | None:
 
 
 def ref_of(request: web.Request) -> str:
-    """The task of the path: an id, a unique prefix of one, or a name."""
+    """The task named in the path: an id, a unique prefix of one, or a name."""
     return request.match_info["id"]
 
 
@@ -162,8 +162,8 @@ class PatchBody(Section):
 
 
 class RetryBody(Section):
-    """How to retry. `letters`: dead letters to replay, edited or not; `codes`, `ids`: which of the listed
-    ones; `dead_letters`: all of them. None of these: the failed part of the last run.
+    """How to retry. `letters`: dead letters to replay, edited or not. `codes`, `ids`: select among the listed dead
+    letters. `dead_letters`: replay all of them. With none of these, the failed part of the last run is retried.
     """
 
     strategy: Literal["fixed", "linear", "exponential"] | None = None
@@ -177,7 +177,7 @@ class RetryBody(Section):
 
 
 class DrainBody(Section):
-    """`cancel`: take the drain back."""
+    """`cancel`: stop draining the node."""
 
     cancel: bool = False
 

@@ -1,4 +1,4 @@
-"""How answers are written: JSON, or one JSON value a line where the client asks for it."""
+"""How answers are written: JSON, or one JSON value a line if the client asks for it."""
 
 import logging
 from collections.abc import AsyncIterator, Iterable
@@ -36,7 +36,7 @@ def list_answer(request: web.Request, items: Iterable[Any]) -> web.Response:
 
 
 async def stream_answer(request: web.Request, chunks: AsyncIterator[bytes], media: str) -> web.StreamResponse:
-    """The first chunk is awaited before the head is sent: its refusal is still a problem."""
+    """Wait for the first chunk before sending the headers, so that a refusal can still be returned as a problem."""
     first = await anext(chunks, b"")
     if request.method == "HEAD":
         return web.Response(content_type=media)
@@ -50,7 +50,7 @@ async def stream_answer(request: web.Request, chunks: AsyncIterator[bytes], medi
     except Exception:
         if request.transport is None or request.transport.is_closing():
             return response  # the reader left
-        # The head is sent, so only a broken end can tell the client that this is not all.
+        # The headers are sent, so only an aborted connection can tell the client that the answer is incomplete.
         log.exception("request %s broke off", request[REQUEST_ID])
         if request.transport is not None:
             request.transport.abort()

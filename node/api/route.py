@@ -1,4 +1,4 @@
-"""One operation of the API: how it is reached, and how it is documented. And what every handler can ask for."""
+"""Describes one API operation: how it is reached and documented. Also holds the context available to handlers."""
 
 import asyncio
 import dataclasses
@@ -35,12 +35,12 @@ class Parameter:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Route:
-    """`path`: aiohttp's form. `body`: type of the request's body, None for none; `media`: how it is sent.
-    `answers`: status -> type of the answer. `answer_media`: the media that answers may have.
-    `problems`: statuses of its own refusals; those that any operation can give are added by the document.
-    `role`: the least role that may do it. Without one it is for admins alone, and a test fails.
-    `scope`: what the token of a tenant gets. "mesh": a refusal. "tenant": its own part, because the handler keeps to
-    `tenant_of(request)`. "shared": the same as all others, because the answer tells nothing of any tenant.
+    """`path`: aiohttp's form. `body`: the type of the request body, or None. `media`: its media types.
+    `answers`: status -> type of the answer. `answer_media`: the media types of the answers.
+    `problems`: the statuses of its own refusals. The OpenAPI document adds those common to all operations.
+    `role`: the lowest role allowed. A route without one is for admins only, and fails a test.
+    `scope`: what a tenant's token gets. "mesh": a refusal. "tenant": its own part, because the handler filters by
+    `tenant_of(request)`. "shared": the same as everyone, because the answer reveals nothing about any tenant.
     """
 
     method: str
@@ -64,14 +64,15 @@ class Route:
 TENANT = Parameter("tenant", "The tenant of a task that is given by its name.")
 IF_MATCH = Parameter(
     "If-Match",
-    "The revision (ETag) that the change is meant for; another one is refused.",
+    "The revision (ETag) that you expect. If the current one differs, the change is refused.",
     Annotated[str, Meta(pattern=r'^(\*|(W/)?"[0-9]{1,19}")$')],
     "header",
 )
 KEY = Parameter(
     "Idempotency-Key",
-    "Names this request: sent again, through any node, it has no second effect. For another request it is refused "
-    "(409); where two nodes take one each in the same moment, one counts, and the task's `warnings` tell of the other.",
+    "Identifies this request, so that repeating it through any node has no further effect. Reusing the key for "
+    "another request is refused (409). If two nodes accept different requests with one key at the same moment, one "
+    "wins, and the task's `warnings` report the other.",
     Annotated[str, Meta(pattern=r"^[!-~]{1,128}$")],
     "header",
 )
@@ -79,7 +80,7 @@ KEY = Parameter(
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Context:
-    """`parts`: type -> the object that answers for it. `closing`: set when the server stops, so that streams end."""
+    """`parts`: type -> the object that provides it. `closing`: set when the server stops, so that streams end."""
 
     node_id: str
     version: str
@@ -94,7 +95,7 @@ ROUTES = web.AppKey("routes", dict[web.AbstractRoute, Route])
 
 
 class Caller(NamedTuple):
-    """Who sent a request: the name of the token, its role, and its tenant. Without a tenant it acts in all."""
+    """The sender of a request: its token's name, role and tenant. A token without a tenant acts in all tenants."""
 
     name: str
     role: str
@@ -116,13 +117,13 @@ def record_change(request: web.Request, before: Any, after: Any) -> None:
 
 
 def own_tenant(request: web.Request) -> str | None:
-    """The tenant of the token; None for a token of the whole mesh."""
+    """The tenant of the token; None for a token for the whole mesh."""
     caller = request.get(CALLER)
     return None if caller is None else caller.tenant
 
 
 def route_of(request: web.Request) -> Route | None:
-    """None: there is nothing at this path, or not by this method."""
+    """The request's route, or None if no route matches its path and method."""
     return request.app[ROUTES].get(request.match_info.route)
 
 

@@ -16,19 +16,19 @@ from node.config.config import HttpConfig
 from node.files import CannotStart
 
 IDLE = 60.0
-"""Seconds that a connection may stay open without a whole request head. aiohttp's own default is an hour."""
+"""Seconds that a connection may stay open without sending complete headers. aiohttp's own default is an hour."""
 HANDSHAKE = 5.0
-"""Seconds for TLS."""
+"""Seconds allowed for the TLS handshake."""
 SHUTDOWN = 1.0
-"""Seconds in which requests may end when the server stops."""
+"""Seconds that requests get to finish when the server stops."""
 MOST = 4096
-"""Connections, where the limit of open files allows four times as many."""
+"""Maximum connections. The server also stays within a quarter of the open-file limit."""
 
 log = logging.getLogger(__name__)
 
 
 class NoTraces(logging.Filter):
-    """What a client gets wrong is answered 400, and is no failure of the node: it must not be able to fill the log."""
+    """Keeps malformed requests from filling the log. They get a 400 and are not failures of the node."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         cause = record.exc_info[1] if record.exc_info else None
@@ -39,7 +39,7 @@ log.addFilter(NoTraces())
 
 
 class HttpServer:
-    """Bound when it is made, so that its address is known. Answers from `serve` on."""
+    """Binds on creation, so that its address is known. Answers requests once `serve` is called."""
 
     def __init__(self, server: asyncio.Server, door: "_Door") -> None:
         self._server, self._door = server, door
@@ -51,7 +51,7 @@ class HttpServer:
     async def bind(
         cls, host: str, port: int, *, tls: ssl.SSLContext | None = None, most: int | None = None
     ) -> "HttpServer":
-        """`most`: connections at a time. Raises OSError if the address cannot be used."""
+        """`most`: maximum open connections. Raises OSError if the address cannot be used."""
         door = _Door(most or min(MOST, open_files() // 4))
         server = await asyncio.get_running_loop().create_server(
             door.protocol,
@@ -73,7 +73,7 @@ class HttpServer:
         await self._server.start_serving()
 
     async def stop(self) -> None:
-        """Let requests end, for `SHUTDOWN` seconds at most. Stopping twice is no error."""
+        """Give requests at most `SHUTDOWN` seconds to finish. Stopping twice is harmless."""
         self._server.close()
         runner, self._runner = self._runner, None
         if runner is not None:
@@ -97,7 +97,7 @@ class _Door:
 
 
 def open_files() -> int:
-    """How many files this process may have open, after it has asked for as many as it may have."""
+    """Raise this process's open-file limit as far as allowed, and return it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         with contextlib.suppress(ValueError, OSError):

@@ -1,8 +1,8 @@
 """How a browser proves that it may use the API: a session, which stands for the token that opened it.
 
 The session has two halves. The browser keeps one in a cookie that no script can read. The page keeps the other and
-sends it in a header, which a page of another origin cannot do. A cookie alone opens nothing: browsers send it to every
-port of the host, and with requests that another page on this host has made.
+sends it in a header, which a page from another origin cannot do. A cookie alone grants no access: browsers send it to
+every port of the host, and with requests that another page on this host has made.
 
 `collect open` asks for a code, which stands for the token in one request.
 """
@@ -19,11 +19,11 @@ from node.clock import boottime
 
 HEADER = "X-Collect-Session"
 CODE_LIFE = 120.0
-"""Seconds in which a code can be used."""
+"""Seconds for which a code is valid."""
 SESSION_LIFE = 12 * 3600.0
 """Seconds without a request after which a session ends."""
 MOST = 1000
-"""Sessions and codes; a new one replaces the oldest of the token that has the most."""
+"""Maximum sessions, and maximum codes. A new one replaces the oldest of the token that has the most."""
 
 
 class Session(NamedTuple):
@@ -35,18 +35,18 @@ class Session(NamedTuple):
 
 
 class Sessions:
-    """Those of one node, in its memory."""
+    """The sessions and codes of one node, kept in memory."""
 
     def __init__(self) -> None:
         self._codes: dict[str, Session] = {}
         self._open: dict[str, Session] = {}
 
     def issue_code(self, request: web.Request) -> str:
-        """A code that stands for the token of this request, once."""
+        """Issue a single-use code that stands for this request's token."""
         return _add(self._codes, Session("", self.authorization(request), boottime() + CODE_LIFE))
 
     def open(self, request: web.Request) -> tuple[str, str]:
-        """A new session for the token of this request: the half for the cookie, and that for the page."""
+        """Open a session for this request's token. Returns the cookie's half and the page's half."""
         page_half = secrets.token_urlsafe(32)
         session = Session(page_half, self.authorization(request), boottime() + SESSION_LIFE)
         return _add(self._open, session), page_half
@@ -55,7 +55,7 @@ class Sessions:
         self._open.pop(cookie, None)
 
     def authorization(self, request: web.Request) -> str:
-        """The `Authorization` header of this request, or that which its code or session stands for."""
+        """The `Authorization` header of this request, or the header that its code or session stands for."""
         if AUTHORIZATION not in request:
             request[AUTHORIZATION] = self._read(request)
         return request[AUTHORIZATION]
@@ -87,12 +87,12 @@ AUTHORIZATION = web.RequestKey("authorization", str)
 
 
 def cookie_name(request: web.Request) -> str:
-    """Of this node: a browser sends the cookies of all nodes on a host to each of them."""
+    """The name is specific to this node, because a browser sends the cookies of all nodes on a host to each of them."""
     return f"collect-{request.app[CONTEXT].node_id}"
 
 
 def _add(known: dict[str, Session], session: Session) -> str:
-    """Under a new secret, which is returned."""
+    """Store the session under a new secret, and return the secret."""
     now = boottime()
     for key in [key for key, each in known.items() if now >= each.until]:
         del known[key]

@@ -1,6 +1,6 @@
 """The objects of a backup: `<mesh>/<day>/<time>-<node>-<random>/<number>.age`. Each folder is one series.
 
-An object is MessagePack, compressed with gzip and encrypted in the format of age (age-encryption.org/v1).
+An object is MessagePack, compressed with gzip and encrypted in the age format (age-encryption.org/v1).
 """
 
 import datetime as dt
@@ -22,7 +22,7 @@ NAME = re.compile(rf"(?P<series>[^/]+/{DAY.pattern}/\d{{6}}-[^/]+)/(?P<number>\d
 
 
 class Entry(msgspec.Struct, array_like=True):
-    """Facts of one slot that the node knew at a time. Those of an archived batch stay packed."""
+    """Facts of one slot that the node knew at a time. The facts of an archived batch stay packed."""
 
     at_ms: int
     slot: int
@@ -41,7 +41,7 @@ class Object(msgspec.Struct, kw_only=True):
     """What a node has learned since its last object, until `until_ms`.
 
     `uncopied`: how many of its slots still wait for their copy. `peers`: other nodes by name, with their last objects.
-    `shared`: the kinds of the commons that have changed, with all their records.
+    `shared`: the kinds of shared records that have changed, with all their records.
     """
 
     version: int = VERSION
@@ -73,7 +73,7 @@ def new_keys() -> KeyPair:
 
 
 def identities_in(text: str) -> list[str]:
-    """The private keys in a key file of age. Raises ValueError if there is none, or if one is damaged."""
+    """The private keys in an age key file. Raises ValueError if there is none, or if one is damaged."""
     from pyrage import IdentityError, x25519
 
     if not (found := re.findall(r"^AGE-SECRET-KEY-1\w+", text, re.MULTILINE)):
@@ -89,7 +89,7 @@ def day_of(ms: int) -> str:
 
 
 def time_of(ms: int) -> str:
-    """As in the name of a series. These texts sort by time."""
+    """Format a time as in the name of a series. The results sort chronologically."""
     return f"{dt.datetime.fromtimestamp(ms / 1000, dt.UTC):%Y-%m-%d/%H%M%S}"
 
 

@@ -21,16 +21,16 @@ from state.facts import Part, Wish
 from state.snapshot import Kept, batch_of
 
 READERS = 16
-"""Objects that are fetched at once."""
+"""Number of objects fetched at once."""
 RESTORER = Writer("restore.1")
-"""The mesh that takes a history writes it under its own name."""
+"""A placeholder: the mesh that imports a history writes it under its own name."""
 
 
 class Replay:
     """What the nodes knew at `at_ms`.
 
     `batches`: (slot, batch) -> key -> its newest fact. `last`: node -> its last object that was read. `shared`: kind of
-    the commons -> when it last changed, and its records. `problems`: sentences for people.
+    shared record -> when it last changed, and its records. `problems`: messages for the user.
     """
 
     def __init__(self, store: Store, identities: Sequence[str], at_ms: int) -> None:
@@ -44,7 +44,7 @@ class Replay:
         self._seen: dict[tuple[int, str], int] = {}
 
     def read_mesh(self, mesh: str) -> None:
-        """Read the last two days up to the time: the copies of the later day may be unfinished. Raises OSError."""
+        """Read the last two days up to `at_ms`, because the later day's copies may be unfinished. Raises OSError."""
         self._mesh = mesh
         days = [day for day in days_of(self._store, mesh) if day <= objects.day_of(self.at_ms)][-2:]
         listed = {name for day in days for name in self._store.names(f"{mesh}/{day}")}
@@ -69,7 +69,7 @@ class Replay:
         return other
 
     def _read_series(self, series: str, length: int, listed: set[str]) -> bool:
-        """Returns whether the series reaches the time."""
+        """Returns whether the series extends past `at_ms`."""
         names = [objects.object_name(series, number) for number in range(1, length + 1)]
         for content in self.fetch(names, listed):
             self.add(content)
@@ -117,7 +117,7 @@ class Replay:
             self._seen[slot, fact.key] = max(at_ms, self._seen.get((slot, fact.key), 0))
 
     def histories(self) -> Iterator[History]:
-        """The batches that have a task which is not deleted."""
+        """The batches with at least one task that is not deleted."""
         for (slot, batch), facts in sorted(self.batches.items()):
             try:
                 history = History(slot, batch, self._last_life(slot, facts))
@@ -128,7 +128,7 @@ class Replay:
                 yield history
 
     def generations(self, first: TaskId) -> dict[int, int]:
-        """Place -> generation of the tasks of a batch, also of deleted ones."""
+        """Place -> generation of the tasks of a batch, including deleted ones."""
         try:
             history = History(first.slot, first.batch, self.batches[first.slot, first.batch].values())
         except (KeyError, ValueError):
@@ -157,7 +157,7 @@ def _lengths(names: Iterable[str]) -> dict[str, int]:
 
 
 def overtaken(history: History, latest: Replay) -> dict[int, int]:
-    """Place -> how often the task began anew after its history ends. Sinks refuse the runs of an older generation."""
+    """Place -> number of generations begun after the history ends. Sinks refuse runs of an older generation."""
     return {
         place: behind
         for place, generation in latest.generations(history.id).items()
@@ -168,7 +168,7 @@ def overtaken(history: History, latest: Replay) -> dict[int, int]:
 def begin_anew(history: History, behind: dict[int, int]) -> None:
     """Give overtaken tasks a newer generation than their sinks know.
 
-    Their schedules start now: a sink would take a missed run for the run of that instant which it has already.
+    Their schedules start now: a sink would mistake a missed run for the run that it already holds for that time.
     """
     for place, generations in behind.items():
         spec = msgspec.json.encode(history.task(place).effective.current, order="deterministic")

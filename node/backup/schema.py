@@ -12,7 +12,7 @@ MAX_HISTORIES = 50
 
 
 class Drill(msgspec.Struct, kw_only=True):
-    """A node has read one slot back from the backup, and has compared `facts` of it with its own."""
+    """The result of a drill: a node read one slot back from the backup and compared `facts` facts with its own."""
 
     at: str
     slot: str | None
@@ -21,7 +21,7 @@ class Drill(msgspec.Struct, kw_only=True):
 
 
 class BackupStatus(msgspec.Struct, kw_only=True):
-    """The backup of one node. `lag_s`: the backup has every change that is older. `last`: the newest object."""
+    """The backup of one node. `lag_s`: every change older than this is backed up. `last`: the newest object."""
 
     node: str
     url: str | None = None
@@ -32,7 +32,7 @@ class BackupStatus(msgspec.Struct, kw_only=True):
 
 
 class TaskHistory(msgspec.Struct, forbid_unknown_fields=True):
-    """`task`: its id; for a bulk submit that of the first task. `facts`: opaque."""
+    """`task`: its id; for a bulk submit, the id of the first task. `facts`: opaque."""
 
     task: str
     facts: str

@@ -1,4 +1,4 @@
-"""Where a backup lies: in a folder or in a bucket. An object is created once and never changed."""
+"""Stores a backup in a folder or in a bucket. An object is created once and never changed."""
 
 import contextlib
 import os
@@ -13,7 +13,7 @@ from state.storage.durable import replace_file, sync_folder
 
 
 class Store(Protocol):
-    """Names have `/` between their parts. Methods block, and raise OSError."""
+    """The parts of a name are separated by `/`. Methods block, and raise OSError."""
 
     def create(self, name: str, data: bytes) -> None:
         """Durable on return. An object that exists stays as it is."""
@@ -66,7 +66,7 @@ class FolderStore:
 
 
 class BucketStore:
-    """The endpoint and the keys come from the usual variables of the environment, such as AWS_ACCESS_KEY_ID."""
+    """The endpoint and the keys come from the usual environment variables, such as AWS_ACCESS_KEY_ID."""
 
     def __init__(self, url: str) -> None:
         try:
@@ -100,7 +100,7 @@ class BucketStore:
         return sorted(name.rpartition("/")[2] for name in found)
 
     def expire(self, folder: str) -> None:
-        """Left to the rules of the bucket, so that a node needs no right to delete."""
+        """Left to the bucket's lifecycle rules, so that a node needs no permission to delete."""
 
 
 @contextlib.contextmanager

@@ -35,7 +35,7 @@ def list_alerts(*, resolved: Flag = False, output: Output = "table", endpoint: E
 
 
 def show(alert: Id, /, *, endpoint: Endpoint = DEFAULT) -> int:
-    """Show an alert with its first tasks, and what became of its messages.
+    """Show an alert with its first tasks, and the delivery status of its messages.
 
     For example:
 
@@ -83,7 +83,7 @@ def send(
 
 
 def acknowledge(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
-    """Say that you work on an alert. It is not repeated, but receivers hear when it is resolved.
+    """Acknowledge an alert. It is no longer repeated, but receivers are notified when it is resolved.
 
     For example:
 
@@ -124,7 +124,7 @@ def normal(
     Args:
         task: Its name or id.
         run: The id of the run. By default the last unusual run.
-        undo: Take that back.
+        undo: Mark the run as unusual again.
         tenant: The tenant of the task.
     """
     call(endpoint, lambda client: client.control(task, "normal", {"run": run, "undo": undo}, tenant=tenant))

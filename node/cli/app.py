@@ -53,7 +53,7 @@ GROUPS = {
         {"create": "access:create", "list": "access:list_tokens", "revoke": "access:revoke"},
     ),
     "backup": (
-        "Make the key of the backup, see how far it is, and try it.",
+        "Create the backup key, check the backup's status, and test it.",
         {"key": "backup:key", "status": "backup:status", "drill": "backup:drill"},
     ),
     "state": (
@@ -131,8 +131,9 @@ GROUPS = {
         },
     ),
 }
-"""Commands that have commands of their own: name -> (help, commands). "" is the command without another word. Its help
-is that of the group, if the group has none."""
+"""Commands with subcommands: name -> (help, commands). "" is the group's default command. If the group has no help,
+that command's help is used.
+"""
 
 
 def build(argv: Sequence[str]) -> App:
@@ -184,7 +185,7 @@ def run(argv: Sequence[str] | None = None) -> int:
 
 
 def _command_first(argv: Sequence[str]) -> list[str]:
-    """Move options that stand before the command behind it: `--url URL list` becomes `list --url URL`."""
+    """Move options from before the command to after it: `--url URL list` becomes `list --url URL`."""
     if not argv or not argv[0].startswith("-"):
         return list(argv)
     for at, word in enumerate(argv):

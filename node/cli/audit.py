@@ -32,7 +32,7 @@ def audit(
     refused: Annotated[Flag, Parameter(help="Only requests refused because of their token or role.")] = False,
     tenant: Annotated[str | None, Parameter(help="Only by the tokens of this tenant.")] = None,
     since: Annotated[str | None, Parameter(help='Not older than this, such as "1d".')] = None,
-    limit: Annotated[int, Parameter(help="How many, the newest; 0 for all.")] = 100,
+    limit: Annotated[int, Parameter(help="How many of the newest entries to show; 0 for all.")] = 100,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
 ) -> int:
@@ -57,7 +57,7 @@ def audit(
     found = call(endpoint, lambda client: _read(client, filters, limit or sys.maxsize))
     emit(found if output == "json" else found.entries, [_row(entry) for entry in found.entries], output)
     for node, reason in found.missing.items():
-        print(f"warning: without the entries of {node}: {reason}", file=sys.stderr)
+        print(f"warning: the entries of {node} are missing: {reason}", file=sys.stderr)
     return PARTLY if found.missing else OK
 
 

@@ -1,4 +1,4 @@
-"""The commands for the backup: make its key, see how far it is, and try it."""
+"""The commands for the backup: create its key, check its status, and test it."""
 
 import os
 from pathlib import Path
@@ -17,7 +17,7 @@ def key(file: Path, /) -> int:
         collect backup key backup.key
 
     Args:
-        file: For the private key. It must not exist.
+        file: The file for the private key. It must not exist.
     """
     from node.backup.objects import new_keys
 

@@ -108,7 +108,7 @@ class Bench:
         return OK if len(self.ids) == total and not lost else FAILED
 
     async def _submit_all(self, bodies: Sequence[bytes], urls: Sequence[str], connections: int) -> None:
-        """Send all bodies through `connections` clients. Each client starts with another node."""
+        """Send all bodies through `connections` clients. Each client starts with a different node."""
         from node.client.client import Client
 
         waiting = iter(bodies)
@@ -147,7 +147,7 @@ def ended(cluster: Cluster) -> int:
 
 @asynccontextmanager
 async def running(control: ControlLoad) -> AsyncIterator[None]:
-    """Send control requests inside the block. If they fail, the measurement ends."""
+    """Send control requests inside the block. If they fail, the error is raised when the block ends."""
     task: asyncio.Task[Any] = asyncio.create_task(control.run())
     try:
         yield

@@ -35,7 +35,7 @@ def set_fields(
     tenant: Tenant = None,
     endpoint: Endpoint = DEFAULT,
 ) -> int:
-    """Change the priority, the limits or the retry policy of a task, also while it runs.
+    """Change the priority, the limits or the retry policy of a task, even while it runs.
 
     For example:
 
@@ -62,10 +62,10 @@ def apply(
     yes: Yes = False,
     endpoint: Endpoint = DEFAULT,
 ) -> int:
-    """Make tasks equal to their files: submit new tasks, and change those that exist.
+    """Make tasks match their files: submit new tasks, and change those that exist.
 
     A changed task keeps its cursor and what it has collected, unless you change what it collects; then you are
-    asked first. It takes the changes over with its next run; `collect run` starts one.
+    asked first. The changes apply from its next run; `collect run` starts one.
     For example:
 
         collect apply weather.toml
@@ -98,7 +98,7 @@ def apply(
 
 
 def tasks_of(label: str, spec: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
-    """One for each of its `sinks`, with a label that names it."""
+    """The tasks of a spec: one for each of its `sinks`, with a label that names it."""
     try:
         tasks = split_sinks(spec).values()
     except InvalidSpec as error:
@@ -118,13 +118,13 @@ async def _losses(client: "Client", specs: list[tuple[str, dict[str, Any]]]) -> 
                 (plan,) = await client.plan(spec)
                 lines += [f"{task.name}: {line}" for line in change_lines(plan.changes) if plan.anew]
         except ProblemError as error:
-            if refusal_code(error.problem) != USAGE:  # the mistakes of a file are told when it is applied
+            if refusal_code(error.problem) != USAGE:  # errors in a file are reported when it is applied
                 raise
     return lines
 
 
 async def _tell_left(client: "Client", label: str, spec: dict[str, Any]) -> None:
-    """Say which sinks are no longer in the file: their tasks go on."""
+    """Warn about sinks that are no longer in the file. Their tasks keep running."""
     page = await client.tasks(name=f"{spec['name']}.*", tenant=spec.get("tenant", "default"))
     for task in page.items:
         if task.name is not None and task.name.partition(".")[2] not in spec["sinks"]:

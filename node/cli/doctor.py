@@ -58,7 +58,7 @@ async def _examine(client: "Client") -> list[Diagnosis]:
 
 
 def _connect(url: str, reason: str) -> tuple[str, str]:
-    """How far a connection comes, and the remedy."""
+    """How far a connection attempt gets, and the remedy."""
     try:
         parts = urlsplit(url)
         host, port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)

@@ -44,7 +44,7 @@ def drain(
     Args:
         ref: The node: its name, its id, or a unique prefix of the id.
         cancel: Stop draining the node; it gets its slots back.
-        forget: Give up a dead node that will not return. Other nodes replace its copies now instead of after
+        forget: Give up on a dead node that will not return. Other nodes replace its copies now instead of after
             ten minutes, and locks no longer count it as a voter.
         wait: Show progress until the node is empty.
     """
@@ -106,7 +106,7 @@ async def _follow(client: "Client", node: Node, display: Display) -> Node:
 
 
 def share(drain: Drain) -> float:
-    """The share that is done, 0 to 1. Copies and slots count alike; 1 only when the node can be stopped."""
+    """The share that is done, 0 to 1. Copies and slots count equally; 1 only when the node can be stopped."""
     if not drain.total:
         return 1.0 if drain.done else 0.0
     left = (drain.copies + drain.slots) / (2 * drain.total)

@@ -28,7 +28,7 @@ def refusal(label: str, problem: Problem) -> Failure:
 
 
 def problem_text(problem: Problem) -> str:
-    """The problem as text, and each mistake with its pointer, value, allowed values and remedy."""
+    """The problem as text, and each error with its pointer, value, allowed values and remedy."""
     detail = _without_first_error(problem)
     lines = [f"{problem.title}: {detail}" if detail not in ("", problem.title) else problem.title]
     for item in problem.errors:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from node.client.client import Client
 
 POLL, STOP_WITHIN = 0.2, 120.0
-"""Seconds: between two checks of a paused task, and until its shards must have stopped."""
+"""Seconds between checks of a paused task, and seconds that its shards have to stop."""
 
 
 def move(
@@ -46,7 +46,7 @@ def _nodes(endpoint: Endpoint) -> set[str]:
 
 
 def _move(task: Task, source: Endpoint, target: Endpoint) -> str:
-    """In this order the task never runs in both meshes, and is always in one."""
+    """The order of the steps ensures that the task never runs in both meshes, and always exists in one."""
     try:
         paused = call(source, lambda client: _stop(client, task))
         _copy(task, source, target, plan=False)

@@ -1,4 +1,4 @@
-"""The command line of `collect-node`: its flags, and those that end at once: `--init`, `--check` and others."""
+"""The flags of `collect-node`, including those that exit without starting a node: `--init`, `--check` and others."""
 
 import argparse
 import os
@@ -90,7 +90,7 @@ def without_token(command: Sequence[str]) -> list[str]:
 
 
 def run_setup(flags: Flags, environ: Mapping[str, str]) -> int:
-    """Carry out `--init`, `--new-key`, `--verify` or `--check` and return the exit code. Prints every mistake in the
+    """Carry out `--init`, `--new-key`, `--verify` or `--check` and return the exit code. Prints every error in the
     configuration.
     """
     if flags.init:
@@ -153,7 +153,7 @@ def _write(path: Path, text: str, then: str, *, mode: int = 0o666) -> int:
 
 
 class _Version(argparse.Action):
-    """Looks up the version only when asked: that takes longer than the rest of the start."""
+    """Looks up the version only when asked: the lookup takes longer than the rest of the startup."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: Any) -> None:
         from importlib.metadata import version

@@ -12,7 +12,7 @@ from node.cli.session import Flag
 SHARED = ("README.md", "pyproject.toml", "__init__.py", "tests/__init__.py")
 """Files of `plugins.starter` that both kinds of packages get."""
 WORDS = {"collectors": "sinks", "source": "sink", "Source": "Sink"}
-"""What the shared files say of a source, and of a sink instead."""
+"""The words to replace in the shared files when the package is for a sink."""
 NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 
 
@@ -22,7 +22,7 @@ def new(
     *,
     sink: Annotated[Flag, Parameter(help="Write a sink, not a source.")] = False,
 ) -> int:
-    """Write a package with a source that works, its tests, and a task. Change it to read your own system.
+    """Write a package with a working source, its tests, and a task. Change it to read your own system.
 
     For example:
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 def open_page(*, endpoint: Endpoint = DEFAULT) -> int:
     """Open the web page of the mesh in your browser, signed in.
 
-    It also prints the link, for a browser that does not open by itself. The link works once, within two minutes.
+    It also prints the link, in case the browser does not open. The link works once, within two minutes.
 
     For example:
 
@@ -36,7 +36,7 @@ async def _link(client: "Client") -> str:
 
 
 def show(link: str) -> None:
-    """By way of a file that only this user can read: other users see the arguments of a browser."""
+    """Open the link via a file that only this user can read, because other users can see a browser's arguments."""
     if sys.platform == "linux" and not (os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")):
         return
     file = folder() / "open.html"

@@ -18,13 +18,13 @@ Specs = list[tuple[str, dict[str, Any]]]
 DOES = {
     "create": "would be a new task",
     "run": "exists, and would run again",
-    "nothing": "exists, and collects new records by itself: nothing would change",
+    "nothing": "exists, and collects new records automatically: nothing would change",
     "refuse": "exists with other values: `collect submit` refuses the file, `collect apply` changes the task",
 }
 
 
 def show_plans(specs: Specs, output: Output, endpoint: Endpoint, *, force: bool) -> int:
-    """The exit code is that of the submit."""
+    """Returns the exit code that the submit would have."""
     files, refused = call(endpoint, lambda client: _plans(client, specs, force=force))
     plans = [plan for file in files for plan in file]
     if output != "table":

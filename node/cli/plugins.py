@@ -1,4 +1,4 @@
-"""The commands that show plugins: those of a node, and one of them in full."""
+"""The commands that show plugins: list a node's plugins, or show one in full."""
 
 import shutil
 import textwrap

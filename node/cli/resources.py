@@ -42,7 +42,7 @@ def allocate(
     tenant: Tenant = None,
     endpoint: Endpoint = DEFAULT,
 ) -> int:
-    """Take a permit of a target for a program of your own, or renew it. Tasks then have one permit less.
+    """Take a permit of a target for a program of your own, or renew it. Tasks then have one permit fewer.
 
     For example:
 

@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 
 DIFFERS = "the mesh has or had another task of this name; --prefix restores it under a new name"
 OVERTAKEN = (
-    "some tasks began anew after that time, so their sinks refuse the older state. Add `--sinks current` to let them "
+    "some tasks started over after that time, so their sinks refuse the older state. Add `--sinks current` to let them "
     "collect everything again and replace their records, or `--sinks restored` if the sinks are as they were then"
 )
 
 
 class Found(NamedTuple):
-    """A task of the backup, or the `tasks` of one bulk submit. `anew`: it must begin anew to replace its sink."""
+    """A task of the backup, or the `tasks` of one bulk submit. `anew`: it must start over to replace its sink."""
 
     label: str
     tasks: int
@@ -60,7 +60,7 @@ def restore(
 ) -> int:
     """Bring tasks from a backup into a mesh. The command first says what it will do and what is missing, then asks.
 
-    Tasks that the mesh has stay as they are. For example:
+    Tasks that the mesh already has stay as they are. For example:
 
         collect restore /mnt/backup --identity backup.key --settings
         collect restore s3://backups --identity backup.key --at 2h --task orders
@@ -73,14 +73,14 @@ def restore(
         tenant: Only the tasks of this tenant.
         prefix: Put this before each name, to get copies. Leaves out tasks without a name.
         mesh: The mesh whose backup to read, if there are several.
-        sinks: Needed if a task began anew after --at. With "current" it collects everything again, and replaces the
-            records in its sink. With "restored" it keeps its cursor, and you put its sink back to that time.
+        sinks: Needed if a task started over after --at. With "current" it collects everything again, and replaces the
+            records in its sink. With "restored" it keeps its cursor, and you restore its sink to that time.
         settings: Also restore the settings, tenants and access tokens.
         resume: Let unfinished tasks continue at once. Otherwise they are paused.
         plan: Only say what would be done.
         yes: Do not ask.
     """
-    call(endpoint, lambda client: client.secrets())  # a wrong URL or token shows before the long read
+    call(endpoint, lambda client: client.secrets())  # detect a wrong URL or token before the long read
     replay = _read(backup, mesh, _identities(identity), _time(at))
     latest = _latest(replay, backup) if at and not prefix and sinks != "restored" else None
     found = list(_chosen(replay, latest, task, tenant, prefix))
@@ -263,7 +263,7 @@ def _tell(
         "tasks to restore": counts["imported"],
         "such as": ", ".join(one.label for one in new[:5]) or None,
         "unfinished": f"{unfinished:,}; {then}" if unfinished else None,
-        "began anew later": ", ".join(one.label for one in new if one.anew) or None,
+        "started over later": ", ".join(one.label for one in new if one.anew) or None,
         "in the mesh already": counts["exists"] or None,
         "missing secrets": f"{secrets}; store them with `collect secrets set`" if secrets else None,
         "settings and tokens": "to restore" if settings else "left out; --settings restores them",

@@ -22,7 +22,7 @@ def retention(
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
 ) -> int:
-    """Delete now what the rules of retention name. Nodes do it every hour.
+    """Apply the retention rules now. Nodes also apply them every hour.
 
     A rule is the setting retention.TENANT or retention.TENANT:TASK. For example:
 

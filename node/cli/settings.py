@@ -96,7 +96,7 @@ def unset(
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
 ) -> int:
-    """Give settings their defaults again.
+    """Reset settings to their defaults.
 
     For example:
 

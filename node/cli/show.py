@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 PAGE = 1000
 NAMED = 8
-"""New fields that a table names."""
+"""Maximum new fields listed in a table."""
 
 T = TypeVar("T")
 Names = dict[str, str]
@@ -51,8 +51,8 @@ def list_tasks(
         name: Only tasks with this name. * stands for any text, as in 'feed-*'.
         last_run: Only tasks whose last run ended like this. It finds scheduled tasks as well: their state is
             `scheduled`, however their last run ended.
-        sort: Sort by name, state, priority, created, updated, next, records, progress or rate. A minus before
-            the word turns the order round.
+        sort: Sort by name, state, priority, created, updated, next, records, lag, progress or rate. A minus before
+            the word reverses the order.
         limit: Show at most this many tasks; 0 shows all.
     """
     filters = {"state": state, "tenant": tenant, "name": name, "last_run": last_run, "sort": sort}
@@ -69,7 +69,7 @@ def list_tasks(
 
 
 async def _fetch(client: "Client", limit: int, filters: dict[str, Any]) -> tuple[list[Task], TaskPage]:
-    """At most `limit` tasks, and the last page. It names the slots that are missing in any page."""
+    """At most `limit` tasks, and the last page. That page lists the slots that are missing in any page."""
     found: list[Task] = []
     missing: list[str] = []
     cursor: str | None = None
@@ -277,7 +277,7 @@ def percent(run: Run | None) -> str | None:
 
 
 def task_text(task: Task, names: Names) -> str:
-    """A task as lines of names and values. `names`: of the nodes, by their ids."""
+    """A task as lines of names and values. `names`: node id -> name."""
     run = task.run
     head = {
         "id": task.id,
@@ -304,7 +304,7 @@ def task_text(task: Task, names: Names) -> str:
 
 
 def _outlook(task: Task) -> dict[str, str | None]:
-    """Whether the task is in time, and what its earlier runs predict."""
+    """Whether the task is on time, and what its earlier runs predict."""
     times = {"lag": task.lag_s, "late by": task.late_s}
     found = {name: duration_text(seconds) if seconds else None for name, seconds in times.items()}
     if (forecast := task.forecast) is None:

@@ -36,7 +36,7 @@ def set_cursor(
     yes: Yes = False,
     endpoint: Endpoint = DEFAULT,
 ) -> int:
-    """Move the cursor of an incremental task. Its next run goes on from there.
+    """Move the cursor of an incremental task. Its next run continues from there.
 
     Published records stay. If you move the cursor back, a sink without a key gets records twice. For example:
 
@@ -67,9 +67,9 @@ def reset(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoint: End
     """
     before = call(endpoint, lambda client: client.coverage(ref, tenant=tenant))
     if not yes:
-        confirm(f"let the next run of {ref} begin anew, and replace all that it has collected?")
+        confirm(f"let the next run of {ref} start over, and replace everything it has collected?")
     _change(endpoint, before, "DELETE", b"")
-    print(f"{ref}: the next run begins anew; `collect run {ref}` starts it now")
+    print(f"{ref}: the next run starts over; `collect run {ref}` starts it now")
     return OK
 
 
@@ -84,7 +84,7 @@ def _change(endpoint: Endpoint, before: Coverage, method: str, body: bytes) -> N
             f"cannot keep a copy of the state: {error}; set XDG_STATE_HOME to another folder"
         ) from None
     call(endpoint, lambda client: client.request(method, f"/v1/tasks/{before.task}/state", Task, body=body))
-    print(f"the state before is in {copy}", file=sys.stderr)
+    print(f"the previous state is saved in {copy}", file=sys.stderr)
 
 
 def _value(text: str) -> Any:
@@ -98,4 +98,4 @@ def _read(file: Path) -> Any:
     try:
         return msgspec.json.decode(file.read_bytes(), type=Coverage).cursor
     except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
-        raise Failure(f"{file} is no output of `collect state get`: {error}", USAGE) from None
+        raise Failure(f"{file} is not output of `collect state get`: {error}", USAGE) from None

@@ -49,7 +49,7 @@ def submit(
     Args:
         files: Task files. Use - for standard input.
         bulk: A file with one JSON task per line, sent in large requests. Use - for standard input.
-        force: Collect all again: a range that was already collected, or an incremental task from its start.
+        force: Collect everything again: a range that was already collected, or an incremental task from its start.
         durability: Disks that must hold the task before the node answers, 1 or 2. The default is the node's
             setting.
         wait: Follow the tasks until they end.
@@ -67,7 +67,7 @@ def submit(
             raise Failure("--bulk cannot be combined with task files or --wait", USAGE)
         if force and not yes:
             confirm(
-                f"{bulk}: known tasks collect all again, and a sink without a key keeps the rows twice. Go on?"
+                f"{bulk}: existing tasks collect everything again, and a sink without a key gets duplicates. Go on?"
             )
         return _bulk(bulk, durability, output, endpoint, force=force)
     if not files:

@@ -95,7 +95,7 @@ def _body(changes: tuple[str, ...], current: Callable[[], TenantPolicy]) -> byte
 
 
 def _number(text: str) -> Any:
-    """The node reads amounts such as 50GB."""
+    """A number, or else the text. The node parses amounts such as 50GB."""
     try:
         return msgspec.json.decode(text)
     except msgspec.DecodeError:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from node.spec.check import Checked
 
 WITHIN = 60.0
-"""Seconds that the source gets."""
+"""Seconds that the source has to deliver its records."""
 WIDE = 6
 """Columns that a table of records shows."""
 

@@ -25,7 +25,7 @@ def verify(
         collect verify --repair
 
     Args:
-        repair: Restore damaged logs from other replicas, and manifests from the commit records.
+        repair: Repair logs from memory, archives from other replicas, and manifests from the commit records.
         deep: Read every published file and compare its checksum.
     """
     lines, names = call(endpoint, with_names(lambda client: _all(client, repair=repair, deep=deep)))

@@ -22,10 +22,10 @@ class AlertExample(msgspec.Struct, frozen=True):
 
 
 class AlertGroup(msgspec.Struct, frozen=True, kw_only=True):
-    """All that is wrong for one cause.
+    """All problems with the same cause.
 
     `rule`: failed, late, anomaly, health, plugin, manual, or your own rule. `tenant`: null if it is about the mesh.
-    `count`: of tasks or nodes. `muted`: how many of them are silenced by name. `examples`: at most ten.
+    `count`: the number of tasks or nodes. `muted`: how many of them are silenced by name. `examples`: at most ten.
     """
 
     id: str
@@ -52,8 +52,8 @@ class Alert(AlertGroup, frozen=True, kw_only=True):
 class Delivery(msgspec.Struct, frozen=True, kw_only=True):
     """The last message about an alert to one receiver.
 
-    `since`, `state`, `count`: of the alert at that time. `failures`: attempts in a row. `uncertain`: the message may
-    have arrived, although no answer has.
+    `since`, `state`, `count`: the alert's values at that time. `failures`: failed attempts in a row. `uncertain`: no
+    answer came, but the message may have arrived.
     """
 
     since: datetime
@@ -76,7 +76,7 @@ class AlertStatus(Alert, frozen=True, kw_only=True):
 
 
 class NewAlert(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """`expires`: when it resolves by itself."""
+    """`expires`: when it resolves automatically."""
 
     text: Text
     severity: Severity = "warning"
@@ -85,7 +85,7 @@ class NewAlert(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class NewSilence(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """It holds back the alerts that match all given keys. `alert`: an id. `tasks`: a name, or a pattern with *."""
+    """Suppresses the alerts that match all given keys. `alert`: an id. `tasks`: a name, or a pattern with *."""
 
     expires: Lifetime = 7200.0
     alert: Text | None = None
@@ -117,7 +117,7 @@ class AlertSetup(msgspec.Struct, kw_only=True):
 
 
 class ReceiverTest(msgspec.Struct, kw_only=True):
-    """`node`: the name of the node that sent the message. `error`: null if the receiver took it."""
+    """`node`: the name of the node that sent the message. `error`: null if the receiver accepted it."""
 
     receiver: str
     node: str

@@ -66,7 +66,7 @@ class Client(Connection):
     async def submit_sinks(
         self, spec: Any, *, durability: int | None = None, force: bool = False, key: str | None = None
     ) -> list[Task]:
-        """The same for a task with `sinks`. It becomes a task for each of them, named NAME.SINK."""
+        """Like `submit`, for a task with `sinks`. Creates one task per sink, named NAME.SINK."""
         query: Filter = {"durability": durability, "force": force or None}
         return await self.request("POST", "/v1/tasks", list[Task], body=encode(spec), query=query, key=key)
 
@@ -124,7 +124,7 @@ class Client(Connection):
         return await self.request("GET", _path(ref), Task, query={"tenant": tenant})
 
     async def named(self, ref: str, *, tenant: str | None = None) -> list[Task]:
-        """The task; or, if `ref` is the name of a task with `sinks`, the task of each."""
+        """The task; or, if `ref` is the name of a task with `sinks`, one task per sink."""
         try:
             return [await self.task(ref, tenant=tenant)]
         except ProblemError as error:
@@ -291,7 +291,7 @@ class Client(Connection):
         return await self.request("POST", path, Node, body=encode({"cancel": cancel}))
 
     async def forget_node(self, node: str) -> Node:
-        """Give up a dead node: other nodes replace its copies now."""
+        """Give up on a dead node: other nodes replace its copies now."""
         return await self.request("DELETE", f"/v1/nodes/{quote(node, safe='')}", Node)
 
     def verify(self, *, repair: bool = False, deep: bool = False) -> AsyncIterator[VerifyLine]:
@@ -379,11 +379,11 @@ class Client(Connection):
         return await self.request("GET", "/v1/audit", Audit, query=query)
 
     async def check_audit(self) -> list[AuditCheck]:
-        """Whether the audit log of each node is as it was written."""
+        """Whether the audit log of each node is intact."""
         return [check async for check in self.lines("GET", "/v1/audit/check", AuditCheck, query={})]
 
     async def session_code(self) -> SessionCode:
-        """A code with which a browser gets in at the node that answered, once."""
+        """A single-use code that signs a browser in at the node that answered."""
         return await self.request("POST", "/v1/sessions/codes", SessionCode)
 
     async def plugins(self) -> list[dict[str, Any]]:

@@ -43,7 +43,7 @@ LONG_SILENCE = 130.0
 ROUNDS = 3
 """How often all known nodes are tried, at least, before a request fails."""
 PAUSE = 0.2
-"""Seconds between two rounds; doubled three times."""
+"""Seconds between two rounds; doubles after each round, up to three times."""
 NEXT_NODE = frozenset({502, 503, 504, 507})
 """Status codes after which another node may succeed."""
 FULL = 507
@@ -56,9 +56,9 @@ CONNECTION_ERRORS = (
 )
 """Errors which mean that a node does not answer, or stopped answering."""
 NOT_SENT = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
-"""Those of them after which the node cannot have seen the request."""
+"""The connection errors after which the node cannot have seen the request."""
 NOT_BEGUN = (":stopping", ":busy", ":no-api")
-"""The types of problems with which a node refuses a request before it acts."""
+"""The problem types that mean the node refused the request before acting on it."""
 NDJSON = "application/x-ndjson"
 
 
@@ -165,8 +165,8 @@ class Connection:
         return decode_answer(body, shape)
 
     async def _ask(self, method: str, path: str, headers: dict[str, str], body: bytes | None) -> bytes:
-        """A node that is cut off may not know a new task. So its 404 for a change counts only if no other node may
-        have made that change.
+        """A partitioned node may not know a new task. So its 404 for a change is final only if no other node can have
+        made that change.
         """
         failure: ProblemError | None = None
         reason, unsure = "", set[str]()
@@ -219,7 +219,7 @@ class Connection:
             return content
 
     async def download(self, path: str, file: Path, *, query: Filter) -> None:
-        """Write the answer to a file. If a node fails on the way, start again with the next one."""
+        """Write the answer to a file. If a node fails midway, start again with the next one."""
         reason = ""
         for url in self.urls:
             try:

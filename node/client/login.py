@@ -23,7 +23,7 @@ class LoginStart(msgspec.Struct, kw_only=True):
 
 
 class LoginCode(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """`code`: what the browser brought back. The others are as at the start."""
+    """`code`: what the browser brought back. The other fields must match those of the first step."""
 
     code: str
     verifier: str
@@ -31,5 +31,5 @@ class LoginCode(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 def login_file(url: str) -> Path:
-    """Holds the token for the node at this URL."""
+    """The file that holds the token for the node at this URL."""
     return folder() / f"{quote(url, safe='')}.login"

@@ -6,8 +6,8 @@ import msgspec
 
 
 class ResourceUse(msgspec.Struct, kw_only=True):
-    """One limit, and how much of it is used. `setting`: the key that changes it. `node`: where it counts; null for the
-    whole mesh. `memory` is in bytes, `rate` in requests a second. `holders`: of the permits that clients have taken.
+    """One limit, and how much of it is used. `setting`: the key that changes it. `node`: where it applies; null for the
+    whole mesh. `memory` is in bytes, `rate` in requests a second. `holders`: the clients that hold permits.
     """
 
     scope: Literal["node", "tenant", "task", "target"]
@@ -22,7 +22,7 @@ class ResourceUse(msgspec.Struct, kw_only=True):
 
 
 class Allocation(msgspec.Struct, kw_only=True):
-    """A permit of a client. `expires_in`: seconds; 0 if the client holds no permit now."""
+    """A client's permit. `expires_in`: seconds; 0 if the client holds no permit now."""
 
     key: str
     holder: str

@@ -6,7 +6,7 @@ import msgspec
 
 
 class SettingValue(msgspec.Struct, kw_only=True):
-    """`value`: as it was set, or the default. `revision`, `who`, `at`: of the change; null if the key is not set.
+    """`value`: as it was set, or the default. `revision`, `who`, `at`: describe the change; null if the key is not set.
     `until`: when the change is undone. A key that ends with `.*` stands for many keys.
     """
 
@@ -21,7 +21,7 @@ class SettingValue(msgspec.Struct, kw_only=True):
 
 
 class NodeRevision(msgspec.Struct, kw_only=True):
-    """`revision`: null if the node does not answer. `in_step`: it has the values of the node that was asked."""
+    """`revision`: null if the node does not answer. `in_step`: it has the same values as the node that was asked."""
 
     name: str
     revision: int | None
@@ -37,7 +37,7 @@ class SettingList(msgspec.Struct, kw_only=True):
 
 
 class SettingChange(msgspec.Struct, kw_only=True):
-    """Null stands for a key that is not set. `lost_to`: a revision that overruled this change without knowing it."""
+    """Null stands for a key that is not set. `lost_to`: a revision made concurrently that overrode this change."""
 
     key: str
     before: Any
@@ -46,7 +46,7 @@ class SettingChange(msgspec.Struct, kw_only=True):
 
 
 class SettingRevision(msgspec.Struct, kw_only=True):
-    """One request that changed settings. Two revisions have the same number if their nodes did not hear each other."""
+    """One request that changed settings. Two revisions can share a number if their nodes were out of contact."""
 
     revision: int
     who: str

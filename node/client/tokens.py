@@ -50,6 +50,6 @@ def _link(port: int) -> Path:
 
 
 def folder() -> Path:
-    """Of this user; nobody else can read it."""
+    """This user's folder for tokens. Nobody else can read it."""
     state = os.environ.get("XDG_STATE_HOME") or Path(os.environ.get("HOME") or Path.home(), ".local", "state")
     return Path(state, "collect")

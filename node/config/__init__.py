@@ -7,7 +7,7 @@
     example.toml   a commented node.toml with every key, for `collect-node --init`
 
 Each key's value comes from the first source that has it: flag, environment (`COLLECT_<SECTION>__<KEY>`), file,
-default. All mistakes are collected and reported at once.
+default. All errors are collected and reported at once.
 
 May import: node.schema, node.spec, msgspec.
 """

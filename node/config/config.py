@@ -1,4 +1,4 @@
-"""Loads node.toml into a typed `Config`, and reports every mistake at once.
+"""Loads node.toml into a typed `Config`, and reports every error at once.
 
 `KEYS` lists every key with its parser. The structs below hold types and defaults. `_conflicts`
 has the rules between keys.
@@ -147,7 +147,7 @@ class EncryptionConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """`url`: a folder or a bucket; empty for no backup. `recipients`: public keys of age. `keep`: seconds."""
+    """`url`: a folder or a bucket; empty for no backup. `recipients`: age public keys. `keep`: seconds."""
 
     url: str = ""
     recipients: tuple[str, ...] = ()
@@ -156,7 +156,7 @@ class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 class ResourcesConfig(msgspec.Struct, frozen=True, kw_only=True):
     """`workers`: processes that run shards; 0 in the file means one per CPU. `worker_memory`: bytes that one of them
-    may use; 0 in the file means half of what the host has. `concurrency`: shards that run at once.
+    may use; 0 in the file means half of the host's memory. `concurrency`: shards that run at once.
     """
 
     workers: int
@@ -175,7 +175,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     """How plugins reach other hosts.
 
     `allow`, `deny`: CIDR networks that they may or must not connect to, besides the built-in rules. `proxy`: where HTTP
-    requests go, except those to the domains in `no_proxy`. `ca_file`: certificates that are trusted besides the usual.
+    requests go, except those to the domains in `no_proxy`. `ca_file`: extra certificates to trust.
     """
 
     allow: tuple[str, ...] = ()
@@ -218,7 +218,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 def load(
     path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any], *, cwd: Path | None = None
 ) -> Config:
-    """Return the configuration of this node. Raises ConfigError with every mistake.
+    """Return the configuration of this node. Raises ConfigError with every error.
 
     `flags`: "section.key" -> text or list of texts. `path` None: read `node.toml` in the current folder (`cwd`) if
     it exists. Relative paths in the file start at the file's folder, all others at `cwd`.
@@ -252,7 +252,7 @@ def _parse(entries: Mapping[str, Entry], items: list[ConfigItem]) -> dict[str, A
 
 
 def _conflicts(values: Mapping[str, Any], entries: Mapping[str, Entry]) -> list[ConfigItem]:
-    """Mistakes in how keys combine. Each value is valid on its own."""
+    """Errors in combinations of keys whose values are each valid on their own."""
 
     def item(key: str, message: str) -> ConfigItem:
         entry = entries.get(key)
@@ -299,7 +299,7 @@ def _conflicts(values: Mapping[str, Any], entries: Mapping[str, Entry]) -> list[
 
 
 def _one_host(one: Address, other: Address) -> bool:
-    """Whether a port of one address is also a port of the other. Two names of one host are not recognised."""
+    """Whether the same port would collide on both addresses. Two names for one host are not recognised."""
     hosts = {"127.0.0.1" if address.host == "localhost" else address.host for address in (one, other)}
     return len(hosts) == 1 or any(address.wild for address in (one, other))
 
@@ -338,10 +338,10 @@ def _build(source: Path | None, values: Mapping[str, Any], cwd: Path) -> Config:
 
 
 def is_home(folder: Path) -> bool:
-    """Whether the folder is the home of this user, or holds the keys of another."""
+    """Whether the folder is this user's home, or holds any user's SSH keys."""
     try:
         home = Path(pwd.getpwuid(os.getuid()).pw_dir)
-    except KeyError:  # the user of a container may have no entry
+    except KeyError:  # a container's user may have no passwd entry
         home = None
     return (folder / ".ssh").exists() or folder == home
 

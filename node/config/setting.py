@@ -16,15 +16,16 @@ T_co = TypeVar("T_co", covariant=True)
 MEMBER = re.compile(r"[A-Za-z0-9._:@-]{1,128}")
 """What may stand for the * of a key."""
 AMOUNTS = {"duration": units.duration, "size": units.size, "rate": units.rate}
-"""The title of a type in `node.schema` -> what reads its text."""
+"""The title of a type in `node.schema` -> the parser for its text."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Setting(Generic[T_co]):
     """A `key` that ends with ".*" stands for many keys, such as one for each target.
 
-    `shape`: the msgspec type of a value. Values that depend on each other belong into one struct, because two sides of
-    a cut may each change one key. `check`: raises ValueError for a wrong value. `private`: only admins see the value.
+    `shape`: the msgspec type of a value. Values that depend on each other belong in one struct, because the two sides
+    of a network partition may each change one key. `check`: raises ValueError for a wrong value. `private`: only admins
+    see the value.
     """
 
     key: str
@@ -44,7 +45,7 @@ class Setting(Generic[T_co]):
         return key.startswith(self.prefix) and MEMBER.fullmatch(key.removeprefix(self.prefix)) is not None
 
     def read(self, key: str, given: Any, problems: Problems) -> T_co:
-        """The typed value of a JSON value. Reports what is wrong with it, and then returns the default."""
+        """Convert a JSON value to the setting's type. If it is invalid, report the problems and return the default."""
         pointer, known = f"/{escape(key)}", len(problems.items)
         plain = _with_numbers(self.shape, given, pointer, problems)
         try:

@@ -34,7 +34,7 @@ FLAGS = {
 MAX_FILE = 1 << 20
 """Bytes. A larger file is not a configuration file."""
 PASSWORD = re.compile(r"^(\S{1,20}://[^:/]*:).*@")
-"""In a URL. A message does not repeat it."""
+"""Matches the password in a URL, so that messages can hide it."""
 ROOT_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 
 
@@ -49,7 +49,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class ConfigItem(msgspec.Struct, frozen=True, kw_only=True):
-    """One mistake. `where`: its place. `key`: "" for the file as a whole. `message`: what is wrong and what to do."""
+    """One error. `where`: its place. `key`: "" for the file as a whole. `message`: what is wrong and what to do."""
 
     where: str
     key: str
@@ -65,7 +65,7 @@ class ConfigItem(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConfigError(Exception):
-    """The configuration has mistakes; `items` lists them all. Nothing was started."""
+    """The configuration has errors; `items` lists them all. Nothing was started."""
 
     def __init__(self, items: Sequence[ConfigItem]) -> None:
         super().__init__("\n".join(map(str, items)))
@@ -98,7 +98,7 @@ def gather(
     known: Sequence[str],
     cwd: Path,
 ) -> tuple[dict[str, Entry], list[ConfigItem]]:
-    """Return the winning entry of each known key, and the mistakes: an unreadable file, unknown keys."""
+    """Return the winning entry of each known key, and the errors: an unreadable file, unknown keys."""
     items: list[ConfigItem] = []
     sections = {name.split(".")[0] for name in known}
     written = [*_from_file(path, items, sections), *_from_environ(environ, cwd), *_from_flags(flags, cwd)]

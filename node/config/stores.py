@@ -1,4 +1,4 @@
-"""The sections `[stores.NAME]` of node.toml: servers beside the mesh. The mesh needs none of them."""
+"""The sections `[stores.NAME]` of node.toml: external servers. The mesh needs none of them."""
 
 from collections.abc import Mapping
 from importlib.util import find_spec
@@ -25,8 +25,8 @@ EXTRAS = {"mysql": ("asyncmy", "sql"), "postgresql": ("asyncpg", "sql"), "rabbit
 
 
 class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """`password_file`: holds the password. It is no secret of the mesh, because any task could name that. `tls`: for
-    SQL databases, as in the plugin `sql`; the other stores have it in the URL.
+    """`password_file`: holds the password. It is not stored as a mesh secret, because any task could refer to one.
+    `tls`: for SQL databases, as in the plugin `sql`; the other stores set it in the URL.
     """
 
     url: str
@@ -60,7 +60,7 @@ STORE_KEYS: dict[str, v.Parser] = {
 
 
 def stores_of(values: Mapping[str, Any]) -> dict[str, StoreConfig]:
-    """`values`: by NAME.key."""
+    """Group `values`, keyed by NAME.key, into one config per store."""
     sections: dict[str, dict[str, Any]] = {}
     for key, value in values.items():
         store, name = key.split(".")

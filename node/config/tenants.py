@@ -15,7 +15,9 @@ def _check(policy: TenantPolicy) -> None:
         try:
             ipaddress.ip_network(network)
         except ValueError:
-            raise ValueError(f"networks: {network[:64]!r} is no network; write it as 10.1.0.0/16") from None
+            raise ValueError(
+                f"networks: {network[:64]!r} is not a network; write it as 10.1.0.0/16"
+            ) from None
 
 
 TENANTS: Setting[TenantPolicy | None] = Setting(

@@ -19,7 +19,7 @@ from node.spec.units import DURATION_FORM, duration, size
 
 MESH_PORT = 8701
 MESH_PORTS = 3
-"""A node uses this many ports, starting with that of `mesh.bind`."""
+"""A node uses this many ports, starting with the port in `mesh.bind`."""
 
 LEAST_MEMORY = 256 << 20
 """Bytes. With less, a worker could not run a small task."""
@@ -305,7 +305,7 @@ def folder(raw: Any, base: Path) -> Path:
 
 
 def key_source(raw: Any, base: Path) -> str:
-    """Parse `file:PATH`, `credential:NAME` of systemd, or `command:LINE` for a shell. Empty: none."""
+    """Parse `file:PATH`, `credential:NAME` for systemd, or `command:LINE` for a shell. Empty: none."""
     parse = text(
         r"((file|command):[^\0]+|credential:[\w.-]+)?", '"file:PATH", "credential:NAME" or "command:LINE"'
     )
@@ -314,7 +314,7 @@ def key_source(raw: Any, base: Path) -> str:
 
 
 def folder_or_bucket(raw: Any, base: Path) -> str:
-    """The folder need not exist: a share that is away must not keep a node from starting."""
+    """The folder need not exist: an unavailable network share must not keep a node from starting."""
     if not isinstance(raw, str) or ("://" in raw and not re.fullmatch(r"s3://[\w.-]+(/\S*)?", raw)):
         raise ValueError('a folder, or a bucket such as "s3://backups/collect"')
     return raw if "://" in raw else str(path(raw, base) or "")

@@ -12,7 +12,7 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `task_view`: a task as the API shows it: state, reason, runs, shards, coverage, errors
 - `shard_view`: the shards of one run, as sums and page by page
 - `history`: a task with all its facts, on its way from a backup or another mesh
-- `counts`: counts tasks by state, and tells when a batch has ended
+- `counts`: counts tasks by state, and detects when a batch has ended
 
 May import `gossip`, `sharding`, `state`, `plugins`, `node.schema` and `node.spec`.
 """

@@ -1,4 +1,4 @@
-"""Counts the tasks of this node's slots by tenant and state, and tells when a batch has ended.
+"""Counts the tasks of this node's slots by tenant and state, and detects when a batch has ended.
 
 Tasks that were queued in bulk are counted by bitmap. A batch that has ended can move from memory to the archive.
 """

@@ -26,7 +26,7 @@ from state.snapshot import Kept, batch_of
 from state.summaries import EVERY_WRITER, is_past
 
 ENDS_IN_A_FACT = 200
-"""Ends of shards. With their positions and errors they stay far below the 1 MiB of an envelope."""
+"""Finished shards per fact. With their positions and errors they stay far below the 1 MiB of an envelope."""
 
 
 class History:
@@ -68,13 +68,13 @@ class History:
         return (self.entry.key, self.entry.created_ms) == (other.entry.key, other.entry.created_ms)
 
     def includes(self, other: "History") -> bool:
-        """Whether this history has all runs of the other, and all that users asked there."""
+        """Whether this history has all runs of the other, and all its user requests."""
         tasks, missing = self.entry.tasks, other.runs() - self.runs()
         pruned = all(index in tasks and is_past(tasks[index].summaries, run) for index, run in missing)
         return self.same_submit(other) and other.entry.heard <= self.entry.heard and pruned
 
     def for_every_writer(self) -> None:
-        """Let the summaries hold for all writers, because each mesh knows the same runs under other writers."""
+        """Make the summaries apply to all writers, because each mesh knows the same runs under other writers."""
         for task in self.entry.tasks.values():
             late = [name for name in sorted(task.runs) if is_past(task.summaries, name)]
             task.summaries = tuple(
@@ -132,5 +132,5 @@ def _without_token(fact: Any) -> Any:
 
 
 def _name(fact: Fact) -> str:
-    """Ends the key of a fact that never changes, so that equal facts become one."""
+    """A hash that ends the key of an immutable fact, so that equal facts get the same key."""
     return hashlib.blake2b(model.encode(fact), digest_size=8).hexdigest()

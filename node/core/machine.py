@@ -113,7 +113,7 @@ class Core:
         self.listeners: list[Callable[[int, list[Change], Writer], None]] = []
         self._archived = load_archived
         self.strangers: set[tuple[int, str]] = set()
-        """(slot, batch) of batches of which this node has facts, but neither the specs nor a row in the archive."""
+        """(slot, batch) for each batch that has facts here, but neither specs nor a row in the archive."""
         self._boots: dict[NodeId, Boot] = {}
         self._now = 0.0
         self._loading = True
@@ -275,7 +275,7 @@ class Core:
                 self.replicator.receive(sender, message, self._now)
 
     def _heads(self, sender: NodeId, slots: dict[int, dict[str, int]], *, answer: bool) -> None:
-        """Another replica tells which envelopes it has. Send it what it lacks; in slots that this node wants, also
+        """Another replica reports which envelopes it has. Send it what it lacks; in slots that this node wants, also
         ask for what this node lacks.
         """
         self.replication_lag.heard(sender, slots, self._now)
@@ -357,7 +357,7 @@ class Core:
         return newer
 
     def _load_archived(self, slot: int, changes: list[Change]) -> set[str]:
-        """Load archived batches to which new facts refer, before these are taken for facts of a new batch. Returns
+        """Load archived batches to which new facts refer, before these are mistaken for facts of a new batch. Returns
         the keys of the loaded facts, which are never older than the new ones.
         """
         ledger = self.replicator.ledgers[slot]

@@ -1,7 +1,7 @@
 """The shards of one run as the API shows them.
 
 Clients ask every second, and a run may have 100,000 shards. So sums come from the steward's counters or from the end of
-the run, and only the shards of one page are looked at closely.
+the run, and only the shards of one page are read in detail.
 """
 
 import functools
@@ -49,7 +49,7 @@ class ShardReader:
         return round(min(1.0, done / total), 4) if total else None
 
     def page(self, page: slice, *, by_state: bool) -> list[tuple[str, PlannedShard, Known | None]]:
-        """State, plan and last known progress of some shards. They are in the order of the plan, or else of `ORDER`."""
+        """State, plan and last known progress of some shards. Sorted by `ORDER` if `by_state`, else as planned."""
         if live := self.live:
             shards = live.shards.within(*ORDER) if by_state else live.shards.values()
             return [

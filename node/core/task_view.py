@@ -80,7 +80,7 @@ class TaskReader:
     # ---- state
 
     def state(self) -> tuple[str, str | None]:
-        """The task's state and, in words for people, the reason."""
+        """The task's state, and a human-readable reason."""
         request = self.work.next_request()
         started = self._started(request)
         if self.desired.paused and (request is not None or self.work.scheduled):

@@ -1,11 +1,11 @@
 """Runs the members of a bundle one after the other, without a pipeline for each.
 
-A member is ordinary if its sink holds nothing of it yet, its source gives at most one batch, and no record is left
-out. Such a job needs no checkpoints, no progress reports and no dead letters. Its plugins see the same calls as in a
-pipeline, but the source ends before the sink gets the batch.
+A member is ordinary if its sink holds nothing of it yet, its source gives at most one batch, and no record is rejected
+or dropped. Such a job needs no checkpoints, no progress reports and no dead letters. Its plugins see the same calls as
+in a pipeline, but the source ends before the sink gets the batch.
 
-Any other member is given up before its commit, and starts again as a job of its own. That is safe for the same reason
-as a crash at this place. It costs one more reading of the source, so sources that cannot be read again never run here.
+Any other member is abandoned before its commit and restarts as a separate job. That is as safe as a crash at the same
+point. It costs a second read of the source, so sources that cannot be read again never run here.
 """
 
 import asyncio
@@ -34,11 +34,11 @@ def is_simple(plugins: JobPlugins, host: PluginHost) -> bool:
 
 
 class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
-    """What has become of members of the bundle with this number.
+    """Progress of the members of the bundle with this number.
 
-    `done`: they have succeeded, in `seconds` together. `left`: they have left the bundle, with their last report, or
-    with None if they must start by themselves. `last`: no further member will be done. `slow`: the reason is that a
-    member waited or took long.
+    `done`: members that succeeded, in `seconds` altogether. `left`: members that left the bundle, each with its last
+    report, or with None if it must start as a separate job. `last`: no further member will succeed. `slow`: the bundle
+    ended because a member waited or took too long.
     """
 
     number: int
@@ -77,7 +77,7 @@ class BundleRun:
         self._left: list[JobKey] = []
 
     def progress(self, *, last: bool = False, slow: bool = False) -> BundleProgress:
-        """What has happened since the call before. `last`: all members that have not begun leave."""
+        """The progress since the previous call. `last`: all members that have not begun leave."""
         done = [(Counts(records, records, bytes=size), keys) for (records, size), keys in self._done.items()]
         left, self._left, self._done = self._left, [], {}
         if last:
@@ -87,14 +87,14 @@ class BundleRun:
         return BundleProgress(self.number, done, seconds, dict.fromkeys(left), last, slow)
 
     def mean_seconds(self) -> float:
-        """How long a member of this turn has taken."""
+        """Mean seconds per member in this turn."""
         return (self._host.monotonic() - self._began) / max(1, sum(map(len, self._done.values())))
 
     async def take_turn(self) -> Report | None:
         """Run members until the turn is over. Members of another shape leave.
 
-        A member that is disturbed or not ordinary ends the turn and stays `current`. The result is then its last
-        report, or None if it must start again.
+        A member that is interrupted, fails or is not ordinary ends the turn and stays `current`. The result is then its
+        last report, or None if it must start again.
         """
         self._began, over = self._host.monotonic(), self._host.turn.over
         for key in list(self.waiting):
@@ -134,7 +134,7 @@ class BundleRun:
         return None
 
     async def _collect(self, task: str, stream: str, options: Any) -> bool:
-        """Bring the records into the sink. False if the member is not ordinary."""
+        """Write the records to the sink. False if the member is not ordinary."""
         sink: Sink = self._sink()
         await sink.initialize(self._sink_setup)
         try:

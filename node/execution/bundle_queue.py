@@ -1,4 +1,4 @@
-"""Runs the bundles of one process, one at a time: bundles that took turns would all end late, in many small reports.
+"""Runs the bundles of one process, one at a time: interleaved bundles would all end late, in many small reports.
 
 The members of a bundle run one after the other, so none of them may wait. If a member waits, is slow, or is not
 ordinary (`bundle`), its bundle is dissolved: that member and all later ones leave it.
@@ -17,7 +17,7 @@ from node.execution.plugins import PluginHost
 
 
 class BundleQueue:
-    """`schedule(run, tenant)`: has `run` of this queue called. `slow`: members that take more seconds are slow."""
+    """`schedule(run, tenant)`: arranges a call of this queue's `run`. `slow`: seconds above which a member is slow."""
 
     def __init__(
         self,
@@ -30,7 +30,7 @@ class BundleQueue:
         self._host, self._emit, self._schedule, self._slow = host, emit, schedule, slow
         self._queue: list[BundleRun] = []
         self._dissolved: list[BundleRun] = []
-        """Their current member has not ended yet."""
+        """Dissolved bundles whose current member has not ended yet."""
 
     def start_bundle(self, number: int, bundle: Bundle) -> None:
         try:
@@ -52,7 +52,7 @@ class BundleQueue:
                 self._emit(BundleProgress(run.number, left={key: None}))
 
     async def run(self, run: BundleRun) -> None:
-        """Report after each turn, so that a cancel seldom meets a member that has succeeded already."""
+        """Report after each turn, so that a cancel rarely arrives for a member that has already succeeded."""
         run.control.begin()
         while run.waiting:
             watch = asyncio.get_running_loop().call_soon(lambda: self._dissolve(run, slow=True))

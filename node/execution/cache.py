@@ -1,4 +1,4 @@
-"""The node's cache, as the plugins of one tenant see it. `node.services.cache` answers its questions."""
+"""The node's cache, as the plugins of one tenant see it. `node.services.cache` answers its requests."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -9,7 +9,7 @@ from plugins.api import Retryable
 from state.portions import in_portions
 
 LARGEST = 3 << 20
-"""Bytes of a value, and of the values in one question. Twice as much still fits into a message between nodes."""
+"""Maximum bytes of one value, and of all values in one request. Twice this still fits in a message between nodes."""
 
 
 class TenantCache:

@@ -1,11 +1,11 @@
 """Collects the records that a shard rejects, fails the shard when there are too many, and replays them.
 
 The position of a dead letter is `[end of its batch, step, index]`. Step 0 is the source, then come the
-transforms, then the sinks. The index counts within the records that the step received. A retry that cuts the
-source the same way gives each letter the same position.
+transforms, then the sinks. The index counts within the records that the step received. A retry that batches the source
+the same way gives each dead letter the same position.
 
-Queues, crawls and programs are cut differently each time. Their letters are identified by a digest: of the position of
-the commit before, the step, the record, and how often this record has come since that commit.
+Queues, crawls and programs are batched differently each time. Their dead letters are identified by a digest of the
+previous commit's position, the step and the record, plus a count of that record's occurrences since the commit.
 """
 
 import hashlib
@@ -48,7 +48,7 @@ class DeadLetters:
         self._keep = keep
         self._secrets = secrets
         self.open: list[DeadLetter] = []
-        """From batches that are not committed yet."""
+        """The dead letters of batches that are not committed yet."""
         self.made = 0
 
     def add(self, batch: Batch, place: tuple[str, int, int], *, code: str, reason: str, record: Any) -> None:
@@ -78,12 +78,12 @@ class DeadLetters:
             self.add(batch, place, code=rejected.code, reason=rejected.reason, record=rejected.raw)
 
     def adopt(self, other: "DeadLetters") -> None:
-        """Count the letters of `other` here as well. Raises Permanent if there are more than allowed."""
+        """Count the dead letters of `other` here as well. Raises Permanent if there are more than allowed."""
         for letter in other.take():
             self._add(letter)
 
     def drop_open(self) -> None:
-        """Forget the letters of uncommitted batches: reading them again produces the same letters."""
+        """Forget the dead letters of uncommitted batches: reading those again produces the same ones."""
         self.made -= len(self.open)
         self.open = []
 
@@ -103,7 +103,7 @@ class DeadLetters:
 
 
 def with_digests(letters: Sequence[DeadLetter], start: Position) -> list[DeadLetter]:
-    """`start`: the position of the commit before them."""
+    """Give each dead letter its digest. `start`: the position of the previous commit."""
     seen: Counter[str] = Counter()
     found = []
     for letter in letters:
@@ -161,7 +161,7 @@ def _plain(value: Any) -> Any:
 
 
 def _storable(value: Any) -> Any:
-    """`value` with everything that MessagePack cannot hold as text: wide integers and lone surrogates."""
+    """`value` with wide integers and lone surrogates converted, because MessagePack cannot hold them."""
     if isinstance(value, dict):
         return {_storable(key): _storable(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -176,9 +176,9 @@ def _storable(value: Any) -> Any:
 class ReplaySource:
     """The source of a replay: yields the records of dead letters, at positions 1 to n.
 
-    Each record is a batch of its own, so the position of a letter that is rejected again begins with its
+    Each record is a batch of its own, so the position of a dead letter that is rejected again begins with its
     number. A record that the source could not read is still text; it is rejected again unless a user has
-    edited it into an object. None stands for a letter that another replay has already delivered, and keeps
+    edited it into an object. None stands for a dead letter that another replay has already delivered, and keeps
     the numbers in place.
     """
 

@@ -1,4 +1,4 @@
-"""Gives the jobs of an isolated tenant folders, network rules and HTTP connections of their own."""
+"""Gives the jobs of an isolated tenant their own folders, network rules and HTTP connections."""
 
 import ipaddress
 from typing import NamedTuple
@@ -45,7 +45,7 @@ class Sandbox(NamedTuple):
 
 
 class Sandboxes:
-    """Those of one process. Rules apply when a connection is opened, so other rules need other connections."""
+    """The sandboxes of one process. Rules apply when a connection opens, so each rule set needs its own connections."""
 
     def __init__(self, roots: FolderRoots, network: NetworkRules) -> None:
         self._roots, self._network = roots, network

@@ -39,7 +39,7 @@ GRACE = 10.0
 """Seconds that a job past its time limit gets to commit before it is cancelled."""
 MOST_SHARDS = 120_000
 LARGEST_PLAN, LARGEST_COMPRESSED = 24 << 20, 7 << 20
-"""Bytes. Plan and history of a larger run would not fit into a message between nodes."""
+"""Bytes. The plan and history of a larger run would not fit into a message between nodes."""
 LONGEST_WARMING = 60.0
 """Seconds."""
 _CODES = {errno.ENOSPC: "disk-full", errno.EDQUOT: "disk-full", errno.EMFILE: "files", errno.ENFILE: "files"}
@@ -78,7 +78,7 @@ class JobRun:
         self._deadline = None if timeout is None else self._started + timeout
         self._step = ""
         self.prompt = False
-        """Set before the last report: a solo job has succeeded from its start within one turn, without waiting."""
+        """Set before the last report. True if a solo job ran from start to success within one turn, without waiting."""
 
     async def run(self, task: "asyncio.Task[None] | None" = None) -> None:
         """`task`: the asyncio task that this runs in, if the caller knows it."""
@@ -149,7 +149,7 @@ class JobRun:
                 )
 
     async def _warm(self) -> None:
-        """Load the plugins for a run that is near, and let the source prepare. The run reports any error."""
+        """Load the plugins for an upcoming run, and let the source prepare. The run reports any error."""
         with contextlib.suppress(CollectError, TimeoutError):
             for index in range(len(self.plugins.spec.sink)):
                 self.plugins.sink_setup(index)
@@ -176,10 +176,10 @@ class JobRun:
         return {"state": "planned", "plans": plan.shards, "since": plan.since, "notes": plan.notes}
 
     async def _agreed(self, plan: FixedPlan) -> FixedPlan:
-        """The plan of this run. The first plan that the sink has stored counts.
+        """The plan of this run. The first plan stored in the sink wins.
 
         On both sides of a network partition a steward may plan the same run. The source, or the number of nodes, may
-        look different there, so the plans may differ. Each side would then publish its own shards, and rows twice. So
+        look different there, so the plans may differ. Each side would then publish its own shards, duplicating rows. So
         the plan is stored in the sink as the position of a shard named "plan", which only one side can move from
         null.
         """
@@ -319,7 +319,7 @@ def _check(plans: Sequence[ShardPlan]) -> None:
 class Failure(msgspec.Struct, frozen=True):
     """What went wrong in a job.
 
-    `after`, `patience`: as `plugins.api.Retryable` has them. `expected`: the plugin raised the error on purpose.
+    `after`, `patience`: as in `plugins.api.Retryable`. `expected`: the plugin raised the error on purpose.
     """
 
     code: str

@@ -1,7 +1,7 @@
 """Decides which workers use too much memory, alone or together.
 
-Only a process can be measured and ended. So a job under a limit runs in a worker, and shares that worker only with jobs
-under the same limits.
+Only a process can be measured and killed. So a job under a limit runs in a worker, and shares that worker only with
+jobs under the same limits.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,7 +12,7 @@ from node.execution.shared_rate import rate_name
 from node.schema import TaskSpec
 
 PER_WORKER = 512 << 20
-"""A limit gets another worker for each so many bytes. Otherwise the interpreters alone would use it up."""
+"""A limit allows one worker per this many bytes. With more workers, the interpreters alone would use it up."""
 
 Kind = Literal["node", "tenant", "task", "target"]
 
@@ -32,7 +32,8 @@ Scopes = tuple[Scope, ...]
 
 
 class MemoryLimits:
-    """Of this node, in bytes. `of_worker`: for each worker alone. A limit of the kind "node" covers all workers.
+    """This node's memory limits, in bytes. `of_worker`: the limit for each single worker. A limit of the kind "node"
+    covers all workers.
 
     `used`, `largest`: what each scope and the largest worker used at the last check.
     """
@@ -44,7 +45,7 @@ class MemoryLimits:
         self.largest = 0
 
     def scopes(self, job: Job, spec: TaskSpec) -> Scopes:
-        """Those of the job that have a limit."""
+        """The job's scopes that have a limit."""
         found = (
             Scope("task", rate_name(job.tenant, spec.name or "")),
             Scope("target", rate_name(job.tenant, spec.limits.rate_key or "")),
@@ -58,7 +59,7 @@ class MemoryLimits:
         return max(1, min([most, *shares]))
 
     def check(self, workers: Sequence[tuple[Scopes, int]]) -> Iterator[tuple[int, str]]:
-        """Takes what each worker uses. Yields the index of each worker that must end, and the reason."""
+        """Takes each worker's scopes and memory use. Yields the index of each worker to kill, and the reason."""
         sizes = {index: size for index, (_, size) in enumerate(workers)}
         self.largest, self.used = max(sizes.values(), default=0), {}
         for index, size in list(sizes.items()):

@@ -41,7 +41,7 @@ from plugins.api import (
 )
 
 _ONCE = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
-"""For a replay of dead letters: one commit and one report, which lists every letter that was rejected again."""
+"""For a replay of dead letters: one commit and one report, which lists every record that was rejected again."""
 
 
 class Pipeline:
@@ -77,7 +77,7 @@ class Pipeline:
 
     @property
     def step(self) -> str:
-        """The plugin that is at work, for error messages."""
+        """The plugin that is running, for error messages."""
         return self._step or self._transforms.step or self._sinks.step
 
     async def run(self) -> None:
@@ -91,7 +91,7 @@ class Pipeline:
                 await self.close()
                 self.progress.roll_back()
                 self._dirty, self._bytes = False, 0
-                self._committed_at = self._now()  # otherwise every batch would be committed by itself
+                self._committed_at = self._now()  # otherwise every batch would get its own commit
                 if before == stuck:
                     raise Retryable(
                         "a sink reports that its position has moved, but it is unchanged"
@@ -148,10 +148,9 @@ class Pipeline:
         """The position to read from.
 
         The first reading starts at the checkpoint that the steward knows, even if the sinks have committed
-        more. A node that died between a commit and its report took the counts of that commit with it;
-        reading again finds them. The highest value of the incremental field then comes from the last sink, if
-        that sink stored it. The source may have changed since, and a cursor above the rows in the sink would
-        skip rows.
+        more. If a node died between a commit and its report, that commit's counts were lost; reading again recovers
+        them. The highest value of the incremental field then comes from the last sink, if that sink stored it. The
+        source may have changed since, and a cursor above the rows in the sink would skip rows.
         """
         least = self._sinks.least
         unreported = self._first and least is not None and not self._plugins.job.letters
@@ -170,7 +169,7 @@ class Pipeline:
         try:
             while (batch := await self._next(stream)) is not None:
                 await self._take(batch)
-                del batch  # the next one takes its place in the memory
+                del batch  # free it before the next one is read
         finally:
             await finish(stream)
         if self._exhausted:
@@ -189,7 +188,7 @@ class Pipeline:
         except StopAsyncIteration:
             self._exhausted = True
             return None
-        except CollectError:  # also if it is permanent: `retry` then continues at this place
+        except CollectError:  # even a permanent one: `retry` then continues from here
             await self._keep()
             raise
         finally:

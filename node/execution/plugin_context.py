@@ -164,7 +164,7 @@ class TaskLocks:
             with contextlib.suppress(asyncio.CancelledError):
                 await renewal
             if not held.lost:
-                with contextlib.suppress(Refused):  # the lock expires by itself
+                with contextlib.suppress(Refused):  # the lock expires anyway
                     await self._ask("release", {"tenant": self._tenant, "name": name, "token": held.number})
 
     async def _acquire(self, name: str, ttl: float, wait: float | None) -> Held:

@@ -45,7 +45,7 @@ from plugins.options import OptionErrors, resolve
 
 _decode = msgspec.json.Decoder(TaskSpec).decode
 UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
-"""What the encoding of a report raises if a plugin has put something strange into it."""
+"""Errors that encoding a report can raise if a plugin put an unsupported value into it."""
 _UNLIMITED = Unlimited()
 _WHOLE = ShardPlan(key="0")
 _SINK_WORDS = frozenset({"plugin", "key", "mode"})
@@ -110,7 +110,7 @@ class PluginHost:
     sandboxes: Sandboxes | None = None
 
     def isolated(self, job: Job) -> "PluginHost":
-        """With only what the tenant of the job may reach. Raises Retryable if the tenant is unknown here."""
+        """A host limited to what the job's tenant may reach. Raises Retryable if the tenant is unknown here."""
         if job.policy is None or self.sandboxes is None:
             remedy = f"if it was deleted, run `collect tenant create {job.tenant}`"
             raise Retryable(f"this node does not know the tenant {job.tenant}; {remedy}", code="tenant")
@@ -124,7 +124,7 @@ class JobPlugins:
     def __init__(self, job: Job, host: PluginHost) -> None:
         self.job = job
         self.key = job.key
-        """Named in logs and locks. The members of a bundle share this object, and take turns here."""
+        """Named in logs and locks. The members of a bundle share this object, so the key changes with each."""
         self.secret_values: set[str] = set()
         self.spec = decode(job.spec)
         self._host = host.isolated(job) if self.spec.isolated else host
@@ -183,7 +183,7 @@ class JobPlugins:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Those of the source and the sinks."""
+        """The plugin names of the source and the sinks."""
         return (self.source, *[str(sink["plugin"]) for sink in self.spec.sink])
 
     @property
@@ -200,11 +200,11 @@ class JobPlugins:
 
     @property
     def steady(self) -> bool:
-        """Whether the source is cut into the same batches when it is read again."""
+        """Whether the source yields the same batches when it is read again."""
         return getattr(self._host.registry.collector(self.source), "steady", True)
 
     async def store_letters(self, letters: Sequence[DeadLetter]) -> bool:
-        """Write them into the ledger of the task. False: the reports must carry them. Raises Retryable."""
+        """Write dead letters to the task's ledger. False: the reports must carry them instead. Raises Retryable."""
         job, ask = self.job, self._host.ask
         if ask is None or job.letters:
             return False
@@ -235,7 +235,7 @@ class JobPlugins:
         )
 
     def collect_context(self, resume: Position, *, structs: bool = False) -> CollectContext:
-        """`structs`: all sinks take them."""
+        """`structs`: all sinks accept structs in place of dicts."""
         records, size = self.batch_limits()
         return CollectContext(
             request=self.request(),
@@ -248,7 +248,7 @@ class JobPlugins:
         )
 
     def summary(self, index: int, shards: Sequence[str], records: int) -> RunSummary:
-        """The run, as this sink is to publish it."""
+        """The summary of the run that this sink is to publish."""
         job = self.job
         return RunSummary(
             task=job.key.task,
@@ -298,7 +298,7 @@ class JobPlugins:
         return options
 
     def _secret(self, bound: dict[str, tuple[str, ...]], name: str) -> str:
-        """The value. If the secret is bound to hosts, they are added to `bound`."""
+        """The secret's value. If the secret is bound to hosts, they are added to `bound`."""
         tenant, policy = self.job.tenant, self.job.policy
         if self.spec.isolated and not (policy and may_use_secret(tenant, policy, name)):
             remedy = grant_remedy(tenant, "secrets", name)

@@ -1,4 +1,4 @@
-"""The programs that `[exec]` allows on this node, and where their environments lie."""
+"""The programs that `[exec]` allows on this node, and where their environments are."""
 
 import shutil
 from pathlib import Path

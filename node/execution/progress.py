@@ -1,4 +1,4 @@
-"""Counts the records of a shard and reports how far it is.
+"""Counts the records of a shard and reports its progress.
 
 Reports between commits show what was read so far. Their position, `written`, `high` and dead letters cover
 committed batches only, and so does everything in the last report. The next attempt reads the rest again.
@@ -18,7 +18,7 @@ from plugins.ordering import begun, of_texts, value_of
 from state.facts import STAGES, Drops, Fields, Spent, StreamProfile, joined, united
 
 SHOWN = 100
-"""Characters of the example of a dropped record."""
+"""Characters kept of the example for a dropped record."""
 
 
 class Progress:
@@ -52,7 +52,7 @@ class Progress:
         self._reached: Position = None
         self._plugins = plugins
         self.start: Position = None
-        """Where the batches begin that are not committed."""
+        """The position at which the uncommitted batches begin."""
 
     @property
     def high(self) -> Any:
@@ -118,7 +118,7 @@ class Progress:
         self._live.skipped += skipped
 
     def open_letters(self) -> list[DeadLetter]:
-        """Those of uncommitted batches."""
+        """The dead letters of uncommitted batches."""
         steady = self._job.letters or (self._plugins.steady and self._plugins.replays)
         return self.letters.open if steady else with_digests(self.letters.open, self.start)
 
@@ -144,7 +144,7 @@ class Progress:
         self._open_high = self._high
 
     def lap(self, stage: str, now: float) -> None:
-        """The time since the last lap was spent in this one of the `STAGES`."""
+        """Add the time since the last lap to `stage`, one of `STAGES`."""
         self._spent[stage] += now - self._lap_at
         self._lap_at = now
 
@@ -159,7 +159,7 @@ class Progress:
         self._send(self._last_portion())
 
     def final(self) -> dict[str, Any]:
-        """The fields of the job's last report that say how far it came."""
+        """The fields of the job's last report that say how far it got."""
         return {
             "position": self.position,
             "held": self._held,

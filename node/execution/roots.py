@@ -31,8 +31,8 @@ MARKER = ".collect-root"
 class FolderRoots:
     """The roots of a node: name -> folder. A folder need not exist yet.
 
-    `private`: files and folders in them that no task may open, such as the key of a certificate. The data directories
-    of nodes are closed to tasks in any case.
+    `private`: files and folders in them that no task may open, such as the key of a certificate. Tasks can never open a
+    node's data directory.
     """
 
     def __init__(self, roots: Mapping[str, Path], private: Iterable[Path] = ()) -> None:
@@ -63,8 +63,7 @@ class FolderRoots:
         return real
 
     def tree(self, path: str) -> tuple[Tree, str]:
-        """The folder of the root, and the path in it. Nothing that is opened through the tree lies outside of the
-        root.
+        """The folder of the root, and the path in it. The tree never opens anything outside the root.
 
         Raises Permanent (code "path") as `resolve` does for an unknown root and for a NUL character.
         """
@@ -100,7 +99,7 @@ def roots_of(config: "Config") -> FolderRoots:
 
 
 def _backup_in_a_root(config: "Config") -> Path | None:
-    """Tasks look at each private path. So leave out a folder elsewhere: it may be a share that hangs."""
+    """The backup folder, if it is inside a root. Tasks check every private path, and a share elsewhere might hang."""
     if not config.backup.url or "://" in config.backup.url:
         return None
     folder = Path(config.backup.url).resolve()

@@ -43,11 +43,11 @@ discarded.
 """
 
 LARGE_BUNDLE = 100
-"""Smaller bundles of inline plugins cost the event loop less than their way to a worker."""
+"""Smaller bundles of inline plugins cost the event loop less to run than to send to a worker."""
 
 
 class _BundleEntry(NamedTuple):
-    """`members`: those that are neither done nor have left. `names`: of the plugins. `place`: where it runs."""
+    """`members`: those not yet done and still in the bundle. `names`: the plugin names. `place`: where it runs."""
 
     bundle: Bundle
     members: set[JobKey]
@@ -78,7 +78,7 @@ class Runner:
     """Runs the jobs of one node.
 
     `on_report` is called on the event loop: any number of times with state "progress", then once with the
-    final state. `workers`: the most worker processes (None: one per CPU). `worker_memory`: the
+    final state. `workers`: the maximum number of worker processes (None: one per CPU). `worker_memory`: the
     most bytes that one of them may use. `worker_registry`: the
     "module:callable" that creates the plugin registry in a worker. `clock`: seconds since the epoch, for
     plugins. `log(event, **fields)` writes a structured log line.
@@ -180,7 +180,7 @@ class Runner:
             self._request_stop(entry, StopReason.DRAIN)
 
     def submit_many(self, jobs: Iterable[Job]) -> None:
-        """Start the jobs. A bundle also gets `BundleReport`s. None of its members may run here already."""
+        """Start the jobs. A bundle also gets `BundleReport`s. None of its members may already be running here."""
         if isinstance(jobs, Bundle) and not self._closed:
             if (entry := self._together(jobs)) is not None:
                 self._bundles[number := next(self._numbers)] = entry
@@ -191,7 +191,7 @@ class Runner:
             self.submit(job)
 
     def stop_job(self, key: JobKey, *, drain: bool) -> None:
-        """Stop the job; it reports "stopped" unless it ends by itself first. Unknown keys are ignored.
+        """Stop the job; it reports "stopped" unless it finishes first. Unknown keys are ignored.
 
         `drain`: commit what was written before stopping. A job that waits for its source or its rate limit
         stops at once.
@@ -232,7 +232,7 @@ class Runner:
         return JobPlugins(self._with_policy(job), self._host)
 
     async def run_trial(self, job: Job, seconds: float) -> Report:
-        """Run a job of the kind "try" in a worker, which is killed after `seconds`. The core hears nothing of it."""
+        """Run a job of the kind "try" in a worker, which is killed after `seconds`. The core is not informed."""
         reports = self._trials[job.key] = asyncio.Queue()
         try:
             scopes = self.memory.scopes(job, decode(job.spec))
@@ -277,7 +277,7 @@ class Runner:
         self._loop.add(entry, job.tenant)
 
     def _entry(self, key: JobKey) -> _Entry | None:
-        """A member of a bundle gets an entry of its own now."""
+        """The job's entry. For a member of a bundle, it is created now."""
         for shared in self._bundles.values():
             if key in shared.members and key not in self._entries:
                 entry = self._entries[key] = _Entry(shared.bundle.job(key))
@@ -315,7 +315,7 @@ class Runner:
                 self._prompt.add(plugins.names)
 
     def _together(self, bundle: Bundle) -> _BundleEntry | None:
-        """None if the members must run one by one."""
+        """The entry for running the bundle as a whole, or None if its members must run one by one."""
         with contextlib.suppress(Exception):  # each job reports the error
             plugins = self.plugins_of(bundle.first)
             if plugins.names in self._prompt and is_simple(plugins, self._host):

@@ -27,7 +27,7 @@ from state.storage.durable import replace_file
 
 PREFIX = "COLLECT_SECRET_"
 HOSTS_VARIABLE, HOSTS_FILE = "__HOSTS", ".hosts"
-"""Follow the name of a secret, so no secret has a name that ends like this."""
+"""Suffixes for the name of a secret. No secret's own name may end with one."""
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(?<!__HOSTS)(?<!\.hosts)")
 TELLING = 4
 """Shortest part of a secret that is masked, in characters. Shorter parts occur in any text."""
@@ -88,7 +88,7 @@ class Secrets:
         return value
 
     def with_hosts(self, name: str) -> tuple[str, tuple[str, ...] | None]:
-        """The value of a secret and its hosts, which belong together even if both are being replaced.
+        """The value of a secret and its hosts. They are consistent even while both are being replaced.
 
         Raises as `get` does.
         """
@@ -98,7 +98,7 @@ class Secrets:
         return value, hosts
 
     def variable(self, name: str) -> str | None:
-        """The environment variable that sets the secret or its hosts, so that a file would change nothing."""
+        """The environment variable that sets the secret or its hosts, if any. It overrides the file."""
         variables = (PREFIX + name, PREFIX + name + HOSTS_VARIABLE)
         return next((variable for variable in variables if variable in self._environment), None)
 
@@ -106,7 +106,7 @@ class Secrets:
         """Write the secret to the data directory. Raises OSError; then this node has no value for it."""
         assert self.folder is not None
         bound = self.folder / (name + HOSTS_FILE)
-        # The old value goes first, so that it is never sent to the new hosts.
+        # Delete the old value first, so that it is never sent to the new hosts.
         (self.folder / name).unlink(missing_ok=True)
         if hosts is None:
             bound.unlink(missing_ok=True)
@@ -159,7 +159,7 @@ def _refusal(message: str) -> Retryable:
 def scrub(text: str, values: Iterable[str]) -> str:
     """`text` with all secret values masked.
 
-    A value is also found in URL encoding, in JSON, in other upper and lower case, and inside Base64
+    A value is also found in URL encoding, in JSON, in a different case, and inside Base64
     (`Authorization: Basic`). If the text was cut off within a value, the part at the end is masked too.
     """
     secrets = frozenset(values)

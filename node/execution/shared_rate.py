@@ -15,16 +15,16 @@ from node.problems import Refused
 from plugins.api import Budget, Permanent, Permit, Retryable
 
 LATE = 0.03
-"""Seconds by which a shard may miss its turn. Later it asks for another, or late requests would arrive together."""
+"""Seconds by which a shard may miss its turn. After that it asks again, so that late requests do not bunch up."""
 PAUSE = 0.2
 RENEWAL = 1.0
 """Seconds between the renewals of a permit."""
 PATIENCE = 20.0
-"""Seconds for which no node may give turns. Then the attempt fails, so that the task shows why."""
+"""Seconds to keep trying while no node grants turns. Then the attempt fails, so that the task shows why."""
 
 
 def rate_name(tenant: str, key: str) -> str:
-    """Each tenant has keys of its own."""
+    """Qualify the key, because each tenant has its own keys."""
     return key if tenant == "default" else f"{tenant}:{key}"
 
 
@@ -33,15 +33,15 @@ def no_limit(key: str) -> str:
 
 
 class SharedRate:
-    """A `Budget`. `own`: the limit of the shard itself, which holds too.
+    """A `Budget`. `own`: the shard's own limit, which also applies.
 
-    `rate`: that of the task. It is shared if the settings have no rate for the key.
+    `rate`: the task's rate. It is shared if the settings have no rate for the key.
     """
 
     def __init__(self, ask: Ask, key: str, own: Budget, rate: float | None = None) -> None:
         self._ask, self._key, self._own, self._rate = ask, key, own, rate
         self._round_trip = 0.0
-        """The shortest so far. A distant node is always late by so much, which keeps the turns apart."""
+        """The shortest round trip so far. A distant node is always late by this much, so its turns stay spaced."""
         self.refusal: Refused | None = None
         """Why the last request for turns was refused."""
 
@@ -51,7 +51,7 @@ class SharedRate:
 
     @contextlib.asynccontextmanager
     async def permit(self) -> AsyncIterator[Permit]:
-        """The turn comes last, because a wait after it would bring requests together."""
+        """Take the turn last, because waiting after it would bunch requests together."""
         await self._own.take(1)
         limited, rated = await self._ask("permit.limits", {"key": self._key})
         if not (limited or rated or self._rate):
@@ -85,7 +85,7 @@ class SharedRate:
             await self._tell({**names, "action": "renew"})
 
     async def _tell(self, arguments: dict[str, Any]) -> None:
-        """If it is lost, the permit ends by itself."""
+        """If the message is lost, the permit simply expires."""
         with contextlib.suppress(Refused, TimeoutError):
             async with asyncio.timeout(RENEWAL):
                 await self._ask("permit.ask", arguments)

@@ -7,10 +7,10 @@ make that enough:
   and the last sink has the lowest position. The shard resumes there.
 - A sink that is ahead of the reading joins at the first batch that starts exactly at its position. Usually
   there is one, because batches are cut the same way each time. If there is none, the source is read again
-  from that position for this sink alone. No row is lost or doubled; at worst it is read twice.
+  from that position for this sink alone. No row is lost or duplicated; at worst it is read twice.
 
-If the source cannot be read again, all sinks take part from the start, wherever they stand. After a crash between the
-commits of two sinks, the first gets the same records once more.
+If the source cannot be read again, all sinks take part from the start, whatever their positions. After a crash between
+the commits of two sinks, the first gets the same records once more.
 """
 
 import asyncio
@@ -75,7 +75,7 @@ class ShardSink:
 
 
 class ShardSinks:
-    """All sinks of one shard. `step`: the sink that is at work, for error messages."""
+    """All sinks of one shard. `step`: the sink that is running, for error messages."""
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
@@ -120,7 +120,7 @@ class ShardSinks:
                 sink.adopt_earlier(letters)
 
     def ended_at(self, position: Position, letters: DeadLetters) -> None:
-        """The source ended at `position`: no batch will start where the sinks with this position stand."""
+        """The source ended at `position`: no batch will start there for the sinks at this position."""
         for sink in self._all:
             if not sink.fed and not sink.finished and same(sink.position, position):
                 sink.adopt_earlier(letters)

@@ -11,7 +11,7 @@ from state.facts import Fields, united
 
 
 class ShardTransforms:
-    """All transforms of one shard. `step`: the transform that is at work, for error messages."""
+    """All transforms of one shard. `step`: the transform that is running, for error messages."""
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
@@ -33,7 +33,7 @@ class ShardTransforms:
     def apply(self, batch: Batch, letters: DeadLetters) -> Batch:
         """The changed batch. Its `dropped` is what the transforms left out, not the source.
 
-        A record of a dead letter goes on at the step that rejected it: the steps before have changed it already.
+        A replayed dead letter resumes at the step that rejected it, because the earlier steps have already changed it.
         """
         passed = self._plugins.job.passed
         dropped: list[Dropped] = []

@@ -21,7 +21,7 @@ from plugins.api import CollectContext, Permanent, Range, Record, ShardPlan, Sin
 WITHIN = 15.0
 """Seconds that the source gets on a node. The answer must come before a client gives up."""
 RECORDS, FIELDS, REASONS, LONGEST = 5, 100, 10, 200
-"""The most records, fields, reasons and characters of a value. The answer must fit into a message between nodes."""
+"""Maximum records, fields, reasons and characters per value. The answer must fit in a message between nodes."""
 QUEUE = "The source answers. No record was read, because that would take it from the queue."
 
 
@@ -78,7 +78,7 @@ async def sample(job: JobPlugins, most: int, *, within: float, queues: bool) -> 
 
 
 async def short_sample(job: JobPlugins) -> Sample:
-    """For an answer of the API: each value is a short text without secrets."""
+    """A sample for the API: each value is a short text without secrets."""
 
     def text(value: Any) -> str:
         if not isinstance(value, str):

@@ -144,7 +144,7 @@ class Link(asyncio.Protocol):
     def _report_bundle(self, progress: BundleProgress) -> None:
         try:
             self._send(progress)
-        except UNENCODABLE:  # the member starts again by itself, and then fails with an explanation
+        except UNENCODABLE:  # the member restarts as a separate job, which fails with an explanation
             self._send(msgspec.structs.replace(progress, left=dict.fromkeys(progress.left)))
 
     def _log(self, event: str, **fields: Any) -> None:
@@ -204,7 +204,7 @@ def die_with(parent: int) -> None:
 
 
 def die_first() -> None:
-    """If the host runs out of memory, the kernel ends a worker before it ends the node."""
+    """Make the kernel kill this worker before the node if the host runs out of memory."""
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("500")
 

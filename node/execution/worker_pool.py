@@ -3,7 +3,7 @@
 A worker is a fresh interpreter at the other end of a socket pair. It is spawned, not forked, because the node
 has threads. It exits when the socket closes, and the kernel kills it when its node dies. Each job goes to the
 worker with the fewest jobs. A new worker starts while all are busy and there are fewer than `size`.
-A bundle counts as one job. Jobs under a limit of `memory` have workers of their own, besides those.
+A bundle counts as one job. Jobs under a limit of `memory` get additional workers of their own.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ from node.execution.worker_protocol import (
 )
 
 IDLE = 60.0
-"""Seconds without a job after which a worker exits. Longer keeps its memory; shorter starts it more often
+"""Seconds without a job after which a worker exits. A longer time ties up memory; a shorter one means more starts
 (0.3 s each).
 """
 
@@ -51,7 +51,7 @@ WARM = 3900.0
 """Seconds for which one worker stays after a job of a scheduled task. An hourly run then finds its plugins loaded."""
 
 WORTH_A_WORKER = 20_000
-"""So many members of bundles cost about as much as the start of a worker."""
+"""Running this many bundle members costs about as much as starting a worker."""
 
 EXIT_TIMEOUT = 5.0
 """Seconds that a worker gets to exit by itself after its socket was closed."""
@@ -95,13 +95,13 @@ class Pool:
     def submit(self, job: Job, *, timeout: float | None = None, scopes: Scopes = ()) -> None:
         """Send the job to a worker. Raises OSError if a worker cannot be started.
 
-        `timeout`: seconds after which the job should have ended by itself. If it has not, its worker is
+        `timeout`: seconds after which the job should have ended. If it has not, its worker is
         killed: a plugin may be stuck without ever awaiting.
         """
         self.choose(scopes).start(job, timeout)
 
     def spare(self, members: int) -> "Worker | None":
-        """A worker for a bundle that may as well run on the event loop. It is ready, and runs nothing but bundles.
+        """A ready worker that runs only bundles, or None. For a bundle that could also run on the event loop.
 
         If many members find no idle worker, another one starts. One core is left to the node itself.
         """
@@ -112,7 +112,7 @@ class Pool:
             self._unserved += members
             if self._unserved >= WORTH_A_WORKER:
                 self._unserved = 0
-                with contextlib.suppress(OSError):  # the event loop goes on with the work
+                with contextlib.suppress(OSError):  # the event loop keeps doing the work
                     self._workers.append(Worker(self, self._setup))
         return best
 
@@ -191,7 +191,7 @@ class Worker(asyncio.Protocol):
         """Why the node has killed it."""
         self.jobs: dict[JobKey, Report] = {}
         self.bundles: dict[int, set[JobKey]] = {}
-        """By number: the members that are neither done nor have left."""
+        """Bundle number -> its members that are not yet done and have not left."""
         self.ready = False
         self._questions: set[asyncio.Task[Reply]] = set()
         self._deadlines: dict[JobKey, float] = {}
@@ -243,7 +243,7 @@ class Worker(asyncio.Protocol):
             self._process.kill()
 
     def memory(self) -> int:
-        """The bytes that it shares with no other process."""
+        """Bytes of memory that the worker does not share with other processes."""
         try:
             used = psutil.Process(self.pid).memory_info()
         except psutil.Error:  # it has just exited

@@ -46,7 +46,7 @@ class Ready(msgspec.Struct, frozen=True, array_like=True, tag=21):
 
 
 class StartBundle(msgspec.Struct, frozen=True, array_like=True, tag=22):
-    """Run a bundle. Answered by BundleProgress, until each member was named."""
+    """Run a bundle. Answered by BundleProgress, until every member is accounted for."""
 
     number: int
     bundle: Bundle

@@ -1,6 +1,6 @@
 """Carries out an operator's decisions on who may join: join tokens, revocations and rotation of the cluster key.
 
-Other parts of the node change their records of the commons through `share`.
+Other parts of the node change their shared records through `share`.
 
 Each change is saved on this node before the operator gets an answer, and is sent to all live members at once.
 Members that are away receive it through the roster exchange when they return.

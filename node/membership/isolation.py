@@ -3,7 +3,7 @@
 `IsolationCheck`. A node that has met no member since its start works normally: it may be the first of its mesh to
 come back. But it may also have been given a wrong address, the others may have moved, or no member can dial it.
 Then it would stay alone, accept tasks and report itself ready. If the other members refuse its key, it has probably
-been revoked. No message tells it so.
+been revoked. It gets no explicit notice of that.
 
 `AddressCheck`. A node finds its advertised address when it starts and keeps it until it stops. If it starts before
 its network is up, it advertises loopback. If its host gets another address later, the advertised one no longer
@@ -21,9 +21,9 @@ from node.address import local_addresses, split
 ALONE_AFTER = 10.0
 """Seconds. By then, nodes that started together have met, even if a hello had to be repeated."""
 NAMED = 3
-"""Members and failures that a warning lists."""
+"""Maximum members or failures that a warning lists."""
 ADDRESSES_NAMED = 4
-"""Addresses that a warning lists."""
+"""Maximum addresses that a warning lists."""
 UNREACHED = (
     "It works alone until one can. Check that no firewall blocks its three ports, and that mesh.advertise (else "
     "mesh.bind) is an address that the others can dial"
@@ -45,7 +45,7 @@ class IsolationCheck:
     """Decides whether to warn that this node is alone.
 
     `names`: the other members on the roster at the start. `asked`: addresses that the user gave. `address`: the
-    address that this node advertises. `warning`: the present warning, or None. Once this node has met a member, it
+    address that this node advertises. `warning`: the current warning, or None. Once this node has met a member, it
     warns only if the others refuse its key.
     """
 
@@ -119,7 +119,7 @@ class AddressCheck:
     """Decides whether to warn that others cannot reach this node at its advertised address.
 
     `told`: the advertised `host:port`. `bind`: the host of `mesh.bind`. `advertise`: whether the operator set
-    `mesh.advertise`; such an address is never questioned. `warning`: the present warning, or None.
+    `mesh.advertise`; such an address is never questioned. `warning`: the current warning, or None.
     """
 
     def __init__(self, told: str, *, bind: str, advertise: bool) -> None:

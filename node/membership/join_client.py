@@ -48,11 +48,11 @@ FAILURES = 2
 CONNECT_WITHIN = 3.0
 """Seconds for a TCP connection. A longer wait would keep an attempt busy with hosts that drop packets."""
 WITHIN = 10.0
-"""Seconds for a whole attempt: some six round trips with the handshakes, each 0.8 s over a satellite."""
+"""Seconds for a whole attempt: about six round trips including the handshakes, each 0.8 s over a satellite."""
 
 MAX_AT_ONCE = 16
 MAX_GUESSES = 8
-"""How many of these may be for addresses that anyone on the network could have made up. The rest is kept for seeds."""
+"""How many of those attempts may go to addresses that anyone on the network could forge. The rest are for seeds."""
 FIRST_PAUSE = 0.2  # seconds
 LONGEST_PAUSE = 30.0  # seconds
 MAX_FAILURES = 64
@@ -124,7 +124,7 @@ async def _send_hello(
 
 
 async def _reachable(address: str, within: float) -> str:
-    """Return the numeric address behind `address` on which something listens. Raises JoinFailed."""
+    """Return the numeric form of `address` that accepts connections. Raises JoinFailed."""
     try:
         host, port = split(address)
         async with asyncio.timeout(within):
@@ -166,7 +166,7 @@ def _client(
 async def _reply(client: SyncSocket, monitor: SyncSocket, address: str, deadline: float) -> bytes:
     """Wait for the answer, polling every few milliseconds. Joins are rare, and this can be cancelled at any point.
 
-    A single failed handshake may be a broken connection. libzmq then tries again by itself.
+    A single failed handshake may be a broken connection. libzmq then retries automatically.
     """
     failed = 0
     while time.monotonic() < deadline:

@@ -95,7 +95,7 @@ class JoinFailed(Exception):
 
 LIMITS = Limits(max_message=16 * 1024, hwm=100)
 MAX_REDEEMING = 32
-"""One-time tokens that are redeemed at a time. Each waits for the disk."""
+"""Maximum one-time tokens being redeemed at once. Each waits for the disk."""
 REBIND_PAUSE = 0.02  # seconds; libzmq releases a port a moment after the unbind
 
 log = get_logger(__name__)

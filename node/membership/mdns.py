@@ -5,7 +5,7 @@ region and join address. It proposes the join addresses that others advertise wi
 
 Anyone on the network can advertise anything, even ten thousand names. So a proposal is worth nothing without the
 key, and everything is bounded: the length of texts, 64 lookups at a time, 1024 waiting names, 256 results. If a
-list is full, a new name replaces a random one. A flood can therefore delay a true name but never shut it out. Names
+list is full, a new name replaces a random one. A flood can therefore delay a real name but never shut it out. Names
 of nodes on the roster are looked up at once.
 """
 
@@ -202,7 +202,7 @@ class Mdns:
 
 
 def _packed(host: str) -> list[bytes]:
-    """The address as in a DNS record. Empty for a host name, which the TXT record has."""
+    """The address as in a DNS record. Empty for a host name, which only the TXT record carries."""
     for family in (socket.AF_INET, socket.AF_INET6):
         with contextlib.suppress(OSError):
             return [socket.inet_pton(family, host)]
@@ -212,7 +212,7 @@ def _packed(host: str) -> list[bytes]:
 def open_zeroconf(host: str | None = None) -> AsyncZeroconf | None:
     """Open multicast on every interface that has it. Logs a warning and returns None if there is none.
 
-    `host`: that of the node to advertise. A node on loopback is not advertised on the local network.
+    `host`: the host of the node to advertise. A node on loopback is not advertised on the local network.
     """
     interfaces = [LOOPBACK] if host is not None and is_loopback(host) else InterfaceChoice.All
     try:

@@ -101,7 +101,7 @@ class Membership:
 
     @property
     def heard(self) -> float:
-        """When the last message of another member arrived (`boottime`)."""
+        """When the last message from another member arrived (`boottime`)."""
         return self._driver_running().heard
 
     @property

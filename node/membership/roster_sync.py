@@ -13,9 +13,9 @@ KiB. A larger bucket is sent in pieces, as news. The other side's own offers the
 Rules:
 - The cluster key never travels without the revocation list. A member that gets the key thus refuses revoked nodes
   from then on, and does not pass the key on to them.
-- No node can undo its own revocation. An entry that a node sends of itself keeps the verdicts that are known here.
-- Gossip knows in which life (boot) a live member speaks. Other members cannot bring entries of a later life. If such
-  an entry came first, the member's own entry replaces it. Otherwise one member could publish false addresses of
+- No node can undo its own revocation. An entry that a node sends about itself keeps the verdicts that are known here.
+- Gossip knows the current boot of each live member. Other members cannot submit entries with a later boot. If such
+  an entry came first, the member's own entry replaces it. Otherwise one member could publish false addresses for
   another, which could never correct them.
 """
 
@@ -52,7 +52,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """From any member to another, every few seconds.
 
     Answered by `Entries` for each bucket that differs, by `KeyNews`, and by `RecordNews` for the commons that differ.
-    `generation`: of the cluster key; -1 if the offer covers the roster only. `commons`: name -> digest.
+    `generation`: the cluster key's generation; -1 if the offer covers the roster only. `commons`: name -> digest.
     """
 
     digests: tuple[bytes, ...]
@@ -92,7 +92,7 @@ _messages: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 class Exchange:
     """One side of the exchange.
 
-    Without `join_tokens` and `ring` it covers the roster only. `lives`: returns the boot in which a live node speaks,
+    Without `join_tokens` and `ring` it covers the roster only. `lives`: returns the current boot of a live node,
     this node included, or None for any other node. `commons`: what members share besides the join tokens.
     """
 

@@ -5,8 +5,8 @@ whose DNS server does not answer does not delay the others. A name can have seve
 Kubernetes headless service, round-robin DNS). A service name such as `_collect-node._tcp.example.org` has SRV
 records with their own ports.
 
-The port of a seed is either that of `mesh.bind` or that of the join socket, two ports above. Both are proposed; the
-one two ports above comes first.
+A seed may name the port of `mesh.bind`, or the join socket's port, which is two higher. So both the given port and the
+port two higher are proposed, the higher one first.
 
 `Formerly` proposes addresses where members used to be. A member is dialled at its last address with its own
 key. If a mesh restarts with redistributed addresses, as containers do, each address belongs to another
@@ -38,7 +38,7 @@ LONGEST_PAUSE = 30.0  # seconds; also how often names are resolved again
 AFTER = 2.0
 """Seconds. By then, members that have kept their address have answered."""
 AT_ONCE = 4
-"""Addresses proposed in a round. In a mesh that has moved, most are deserted."""
+"""Addresses proposed in a round. In a mesh that has moved, most are no longer in use."""
 
 log = get_logger(__name__)
 

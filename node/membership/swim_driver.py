@@ -165,7 +165,7 @@ class SwimDriver:
         self.alarm = Alarm(self._loop, boottime, on_due=self._tick, on_late=self._late)
         self._closed = False
         self.heard = float("-inf")
-        """when the last message of another member arrived"""
+        """when the last message from another member arrived"""
         self._revoked: set[NodeId] = set()
         self._unsubscribe: Callable[[], None] = lambda: None
         self.left = threading.Event()
@@ -223,7 +223,7 @@ class SwimDriver:
         self.handle(Leave())
 
     def propose(self, addresses: tuple[str, ...], *, guess: bool = False) -> None:
-        """Say hello at these addresses unless a live member is occupied. `guess`: anyone could have made them up."""
+        """Say hello at these addresses unless a live member has one of them. `guess`: anyone could have forged them."""
         if self._closed:
             return
         occupied = {member.meta.join for member in self._swim.members.values() if member.state in LIVE}
@@ -319,8 +319,8 @@ class SwimDriver:
     def _drop_old(self, to: NodeId) -> None:
         """Drop old messages that wait for a dead member.
 
-        Do not let them arrive when a partition heals. They could report the death of a node that lives, and the
-        receiver would believe it. The connection is renewed once in a probe interval, which is long enough for a
+        Do not let them arrive when a partition heals. They could report the death of a live node, and the
+        receiver would believe it. The connection is renewed once per probe interval, which is long enough for a
         handshake, so only recent messages wait.
         """
         member = self._swim.members.get(to)

@@ -1,7 +1,7 @@
 """A timer that detects its own lateness, and the heartbeat of the main loop.
 
 If the loop was blocked, an answer may lie unread in the socket buffer when a timer fires. With a loop blocked for
-0.2 s, a plain timer declared a false time-out 25 times of 30. A timer that checks its lateness, reads the input and
+0.2 s, a plain timer declared a false time-out 25 times out of 30. A timer that checks its lateness, reads the input and
 re-arms never did. So a timer that fires late by more than max(50 ms, 10 % of its delay) first reports this, and
 fires again `GRACE` later, once: the receiving thread of the transport was late too and needs that moment.
 """

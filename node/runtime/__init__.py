@@ -2,7 +2,7 @@
 
 - `driver`: hands events to the core, and its effects to log, network and runner
 - `storage`, `compaction`, `promises`: what this node keeps on disk
-- `calls`, `handoff`, `sharing`: questions to other nodes, whole slots, records for all members
+- `calls`, `handoff`, `sharing`: requests to other nodes, slot transfers, shared records
 - `health`: whether this node may own slots and take tasks
 - `events`, `locks`, `task_counts`: what several services need
 """

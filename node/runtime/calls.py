@@ -1,7 +1,7 @@
-"""Questions between nodes: which node to ask, and how.
+"""Requests between nodes: which node to ask, and how.
 
-A write goes to the home region of its slot. Only while none of that region's nodes lives does it go to the copy in
-another region. A read is answered in the caller's region if that has a copy, which may be some seconds old.
+A write goes to the home region of its slot. It goes to the copy in another region only while no node of the home region
+is alive. A read is answered in the caller's region if that has a copy, which may be some seconds old.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ class Rpc:
         self._serving.set()
 
     async def call(self, to: NodeId, operation: str, arguments: dict[str, Any], *, timeout: float) -> Any:  # noqa: ASYNC109
-        """The node's answer; this node answers itself directly. Raises Refused as the node does, NoAnswer."""
+        """The node's answer; this node answers itself directly. Raises NoAnswer, or the node's Refused."""
         if to == self.me:
             return await self._operation(operation)(arguments)
         self._next += 1
@@ -127,7 +127,7 @@ class Rpc:
 
 @asynccontextmanager
 async def at_once(*questions: Coroutine[Any, Any, T]) -> AsyncIterator[list[asyncio.Task[T]]]:
-    """Start all questions now. Await the tasks in any order; leaving the block cancels the rest."""
+    """Start all requests now. Await the tasks in any order; leaving the block cancels the rest."""
     tasks = [asyncio.ensure_future(question) for question in questions]
     try:
         yield tasks
@@ -138,7 +138,7 @@ async def at_once(*questions: Coroutine[Any, Any, T]) -> AsyncIterator[list[asyn
 
 
 REMEMBER = 0.5
-"""Seconds for which the list of regions is kept. Making it takes a look at every slot."""
+"""Seconds for which the list of regions is cached. Building it visits every slot."""
 
 
 class Routes:
@@ -161,7 +161,7 @@ class Routes:
         return copy if copy is not None and copy in live - self.core.replicator.sync_schedule.far else None
 
     def region_is_dead(self, slot: int) -> bool:
-        """No replica in the slot's home region lives, so the copy may lack what was written last."""
+        """Whether no replica in the slot's home region is alive. The copy may then lack the latest writes."""
         placement = self.core.ownership.placement
         live = self.core.ownership.live()
         return not placement.region_has_no_members(slot) and live.isdisjoint(placement.owners(slot))

@@ -1,8 +1,8 @@
 """Keeps memory, log and archive within bounds: compacts ledgers, archives ended batches, loads them again.
 
-Every second a few slots are compacted: quiet slots, the largest slots when all together have grown too much, and slots
-that keep the oldest file of a long log. Compacting a slot takes about a millisecond of the loop. The log's thread then
-makes the result durable, and only after that the log before it is removed.
+Every second a few slots are compacted: quiet slots, the largest slots if total growth is too high, and slots that still
+need the oldest file of a long log. Compacting a slot takes about a millisecond of the loop. The log's thread then makes
+the result durable, and only then is the older log removed.
 """
 
 import asyncio
@@ -30,9 +30,9 @@ log = get_logger(__name__)
 INTERVAL = 1.0
 """Seconds between two rounds."""
 AT_ONCE = 64
-"""Slots compacted in one round; the loop takes turns between them."""
+"""Slots compacted in one round; other work runs between them."""
 LARGE_ROW = 64 << 10
-"""Bytes from which an archived batch stays decoded for a while."""
+"""An archived batch of at least this many bytes stays decoded for a while."""
 LARGEST_ROW = 7 << 20
 """Bytes. A row goes to another replica in one message, so a larger batch stays in the snapshot."""
 EXPIRE_EVERY = 600.0
@@ -43,10 +43,10 @@ MAX_EARLY = 600.0
 
 
 class Pace(NamedTuple):
-    """`quiet`: seconds without a change until a slot is compacted; less compacts slots that are still in use.
-    `settled`: seconds from the end of a batch until it is archived. `growth`: bytes of all slots since they were last
-    compacted; above it, the largest are compacted. `files`: log files of 64 MB; above it, the slots that keep the
-    oldest are compacted. `retention`: seconds for which finished tasks without a name are remembered.
+    """`quiet`: seconds without a change until a slot is compacted; a shorter time compacts slots that are still in use.
+    `settled`: seconds from the end of a batch until it is archived. `growth`: bytes that all slots have grown since
+    they were last compacted; above it, the largest are compacted. `files`: log files of 64 MB; above it, the slots that
+    need the oldest file are compacted. `retention`: seconds for which finished tasks without a name are remembered.
     """
 
     quiet: float = 30.0
@@ -57,7 +57,7 @@ class Pace(NamedTuple):
 
 
 class Compactor:
-    """`flush_soon`: have the core's effects carried out. `clock`: seconds."""
+    """`flush_soon`: schedules the core's effects. `clock`: seconds."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class Compactor:
         """Called with each row that comes from another replica."""
         self._changed: dict[int, float] = {}
         self._staged: dict[int, dict[Writer, int]] = {}
-        """Slot -> what the staged snapshot of it covers"""
+        """Slot -> what its staged snapshot covers"""
         self._early: dict[int, float] = {}
         """Slots that were compacted before all their batches had settled, and when to compact them again"""
         self._unknown: dict[tuple[int, str], float] = {}
@@ -83,7 +83,7 @@ class Compactor:
         self._large: tuple[tuple[int, bytes], Ledger] | None = None
         """The large row that was read last. A client reads its shards page by page."""
 
-    # ---- life
+    # ---- lifecycle
 
     def load(self) -> None:
         """Give the core the compacted slots. Raises BadBase, Rotten."""
@@ -93,7 +93,7 @@ class Compactor:
             self.storage.places.trim(base.slot, self.core.replicator.ledger(base.slot).floors)
 
     def begin(self) -> None:
-        """After the log was read: a batch that is in the archive and in the log as well is alive. Raises Rotten."""
+        """Call after reading the log. A batch found in both archive and log is made live again. Raises Rotten."""
         for slot, ledger in self.core.replicator.ledgers.items():
             for row in self.batches.outlines(slot):
                 if row.batch in ledger.batches:
@@ -117,7 +117,7 @@ class Compactor:
                 log.error("the archive cannot be read now", error=str(error))
 
     def round(self) -> Iterator[None]:
-        """Do what is due now. Yields where the loop may take a turn."""
+        """Do what is due now. Yields wherever other work may run."""
         now = self._clock()
         self._find_unknown(now)
         for slot in self._due(now):
@@ -133,7 +133,7 @@ class Compactor:
         self.changed(slot)
 
     def changed(self, slot: int) -> None:
-        """The slot is not quiet now."""
+        """Record a change to the slot, so that it does not count as quiet."""
         self._changed[slot] = self._clock()
 
     # ---- compacting
@@ -188,7 +188,7 @@ class Compactor:
         self.compactions += 1
 
     def stage(self, slot: int, ledger: Ledger) -> None:
-        """Have the slot's snapshot stored with the next `store`."""
+        """Stage the slot's snapshot for the next `store`."""
         self.batches.archive.stage_base(slot, snapshot.encode(ledger.base()))
         self._staged[slot] = dict(ledger.floors)
 
@@ -236,7 +236,7 @@ class Compactor:
         return None if entry is not None and entry.parts else self.batches.get(slot, batch)
 
     def read(self, slot: int, batch: str) -> Ledger | None:
-        """An archived batch as a ledger of its own, for reading. Raises Refused if it is damaged."""
+        """An archived batch as a separate ledger, for reading. Raises Refused if it is damaged."""
         try:
             row = self.find(slot, batch)
             if row is None or len(row.data) < LARGE_ROW:
@@ -261,7 +261,7 @@ class Compactor:
         self._flush_soon()
 
     def restore(self, slot: int, row: Row) -> None:
-        """Take the row of another replica. If part of its batch is alive here, all of it is alive again."""
+        """Store a row from another replica. If part of its batch is live here, all of it becomes live again."""
         self.batches.put(slot, row)
         for told in self.on_restore:
             told(slot, row)
@@ -271,7 +271,7 @@ class Compactor:
             self.core.replicator.unarchive(slot, unpacked(row.data))
 
     def _find_unknown(self, now: float) -> None:
-        """Note since when batches are unknown, and find the batches of facts that changed after they were archived."""
+        """Record when each unknown batch was first seen, and find the batches whose facts changed after archiving."""
         unknown, self.core.strangers = self.core.strangers, set()
         for slot, batch in sorted(unknown):
             self._unknown.setdefault((slot, batch), now)
@@ -304,7 +304,7 @@ def _row(batch: str, end: BatchEnd, tenant: str, name: str | None, facts: list[K
 
 
 def opened(slot: int, row: Row) -> Ledger:
-    """An archived batch as a ledger of its own. Raises Rotten."""
+    """An archived batch as a separate ledger. Raises Rotten."""
     ledger = Ledger(slot, lambda: 1, check)
     ledger.unarchive(unpacked(row.data))
     return ledger

@@ -37,7 +37,7 @@ TICK = 0.05
 retries.
 """
 MANY_WRITES = 8
-"""If more writes wait for disks, those of one turn of the loop share their append and their messages."""
+"""With more writes than this waiting for disks, the writes of one loop turn share an append and its messages."""
 RESEND_BYTES = 4 << 20
 RESEND_MESSAGE = 1 << 20
 
@@ -79,7 +79,7 @@ class CoreDriver:
         self.heard = float("-inf")
         """When another node last sent a message."""
 
-    # ---- life
+    # ---- lifecycle
 
     def load(self, data: Path) -> None:
         """Give the core what this node had on its disk.
@@ -111,7 +111,7 @@ class CoreDriver:
         self._tick()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run beside everything else, until the driver closes."""
+        """Run `work` in the background until the driver closes."""
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -290,7 +290,7 @@ class CoreDriver:
         return [messages.Envelopes(one, more=cut and one is portions[-1]) for one in portions]
 
     def _undamaged(self, places: list[Location]) -> Iterator[bytes]:
-        """The envelopes that can be read, until they have RESEND_BYTES."""
+        """The envelopes that can be read, until their total reaches RESEND_BYTES."""
         total = 0
         for place in places:
             try:

@@ -7,15 +7,15 @@ from collections.abc import AsyncGenerator
 from typing import Any
 
 MEMORY = 10_000
-"""Events that are kept for a reconnect; more cost about 300 bytes each."""
+"""Events kept for listeners that reconnect. Each costs about 300 bytes."""
 QUEUE = 2_000
-"""Events a slow listener may be behind; then it gets a reset, as after a gap."""
+"""How many events a slow listener may lag behind. Beyond that it gets a reset, as after a gap."""
 
 Event = tuple[int, str, dict[str, Any]]
 
 
 class EventStream:
-    """`publish` from the loop; any number of listeners."""
+    """Call `publish` on the loop. There may be any number of listeners."""
 
     def __init__(self) -> None:
         self._last = 0
@@ -40,8 +40,8 @@ class EventStream:
                 queue.put_nowait(event)
 
     async def listen(self, *, after: int | None, task: str | None) -> AsyncGenerator[Event | None, None]:
-        """Events after `after` (None: from now on), with a "reset" first where some of them are gone. The very first
-        item is None: nothing is missed from then on.
+        """Yield the events after `after` (None: from now on), starting with a "reset" if some are gone. The very first
+        item is None: no event is missed from then on.
         """
         queue: asyncio.Queue[Event] = asyncio.Queue(QUEUE)
         self._listeners.add(queue)
@@ -59,7 +59,7 @@ class EventStream:
             self._listeners.discard(queue)
 
     async def beyond(self, number: int) -> None:
-        """Until there is an event after this one."""
+        """Wait until there is an event after this one."""
         async with contextlib.aclosing(self.listen(after=number, task=None)) as events:
             async for event in events:
                 if event is not None:

@@ -47,7 +47,7 @@ def decoded(data: bytes) -> Row:
 
 
 class _Incoming(NamedTuple):
-    """A transfer under way. `names`: of the batches that have arrived."""
+    """A transfer in progress. `names`: the batches that have arrived."""
 
     serial: int
     data: bytearray
@@ -72,7 +72,7 @@ class SlotTransfer:
         self._serial = 0
 
     def offer(self, to: NodeId, slot: int) -> None:
-        """Send the slot to this node, after the slots that wait already."""
+        """Send the slot to this node, after the slots already queued."""
         if (to, slot) not in self._offered:
             self._offered.add((to, slot))
             self._offers.put_nowait((to, slot))
@@ -124,7 +124,7 @@ class SlotTransfer:
             log.warning("a piece of a slot was dropped", sender=sender, error=str(error))
 
     def take(self, sender: NodeId, message: messages.Archived | messages.BasePiece) -> None:
-        """Raises ValueError, DecodeError for what no replica sends."""
+        """Raises ValueError or DecodeError for a message that no replica would send."""
         if isinstance(message, messages.Archived):
             self._take_rows(message, self._transfer_of(sender, message))
         else:

@@ -1,9 +1,9 @@
-"""How this node is: whether it may own slots, takes new tasks, or has to stop; and what it tells others of itself.
+"""Decides whether this node may own slots, accepts new tasks, or must stop, and what it reports about itself.
 
-A node that answers pings but cannot work gives up its slots by itself. Each check collects what is wrong now. A cause
-counts once it has lasted for its time. The node is fit again after `CLEAR` seconds without a cause. Without a disk it
-is of no use to anybody. If it is only slow, it steps back only while most other nodes are fit: if all are slow, the
-work stays where it is.
+A node that answers pings but cannot work gives up its slots automatically. Each check collects the current causes of
+trouble. A cause counts once it has lasted for `Cause.lasts` seconds. The node is fit again after `CLEAR` seconds
+without a cause. A node that cannot use its disk always steps back. A node that is merely slow does so only while most
+other nodes are fit: if all are slow, the work stays where it is.
 """
 
 import contextlib
@@ -38,19 +38,21 @@ from plugins.registry import Registry
 from sharding.slots import region_of
 
 CLEAR = 2.0
-"""Seconds without a cause until the node takes slots again. A shorter time moves slots to and fro when a fault comes
-and goes.
+"""Seconds without a cause until the node takes slots again. A shorter time moves slots back and forth when a fault
+comes and goes.
 """
 
 
 GOSSIP_WITHIN = 6.0
-"""Seconds; in the slowest profile a member is probed every five."""
+"""Seconds; in the slowest profile a member is probed every five seconds."""
 WORK_WITHIN = 12.0
-"""Seconds; each member tells each other its facts every five. More than both together, so that in a cut neither is."""
+"""Seconds. Members send each other their facts every five seconds. The value exceeds that interval plus
+`GOSSIP_WITHIN`, so that a partitioned node is not mistaken for a deaf one.
+"""
 
 
 class Cause(NamedTuple):
-    """`lasts`: seconds until it counts. `fatal`: it counts whatever the others' state is."""
+    """`lasts`: seconds until it counts. `fatal`: it counts even if the other nodes are unfit too."""
 
     kind: str
     text: str
@@ -80,15 +82,16 @@ class Fitness:
 
 
 def deaf(now: float, *, gossip: float, work: float) -> bool:
-    """Whether members reach this node for gossip, but none for work, on the port beside it.
+    """Whether gossip reaches this node, but no message arrives on its work port, the next one up.
 
-    gossip, work: when something last came in. Where neither is heard the node is cut off, which gossip finds out.
+    `gossip`, `work`: when the last message of each kind arrived. If neither arrives, the node is partitioned, which
+    gossip detects.
     """
     return now - gossip < GOSSIP_WITHIN and now - work > WORK_WITHIN
 
 
 class Lateness:
-    """How late the loop was at its worst within the last `WINDOW` seconds, from checks that should be `pace` apart."""
+    """The loop's worst delay in the last `WINDOW` seconds, measured by checks that should be `pace` apart."""
 
     WINDOW = 2.0
 
@@ -113,12 +116,12 @@ CHECK_EVERY = 0.1
 """Seconds between two checks."""
 LATE = 1.0
 LATE_FOR = 5.0
-"""A loop that is late by more than a second for five seconds has no business with leases that others wait for."""
+"""A loop that is over a second late for five seconds should not hold leases that others wait for."""
 DEAF_FOR = 5.0
-"""Seconds in which the first messages of other members reach a new member."""
+"""Seconds allowed for the first messages from other members to reach a new member."""
 BEHIND = 5000
 BEHIND_FOR = 3.0
-"""A node is behind if it lacks so many envelopes for so many seconds. Full load causes far fewer."""
+"""A node is behind if it lacks over `BEHIND` envelopes for `BEHIND_FOR` seconds. Full load causes far fewer."""
 REASON_BYTES = 100
 """Gossip allows 512 bytes for all facts together."""
 
@@ -128,8 +131,8 @@ READY_AFTER = 5.0
 
 
 class NodeHealth:
-    """`url`: of this node's API. `members`: how many nodes the roster names. `compared`: whether this node has compared
-    its state with its peers since it started. `roots`: name -> (shared, fingerprint) of this node's folders.
+    """`url`: the URL of this node's API. `members`: how many nodes the roster names. `compared`: whether this node has
+    compared its state with its peers since it started. `roots`: name -> (shared, fingerprint) of this node's folders.
     """
 
     def __init__(
@@ -158,10 +161,10 @@ class NodeHealth:
         self._began = boottime()
         self.compared = False
         self.loop_lag = 0.0
-        """Seconds by which the event loop was late, at its worst within the last `Lateness.WINDOW` seconds."""
+        """The event loop's worst delay in the last `Lateness.WINDOW` seconds, in seconds."""
         self._fitness, self._lateness = Fitness(), Lateness(CHECK_EVERY)
 
-    # ---- what it tells others
+    # ---- what it reports
 
     def facts(self) -> messages.NodeFacts:
         """What peers need to know to lease to this node, and to show it."""
@@ -185,7 +188,7 @@ class NodeHealth:
         )
 
     def spec_context(self) -> SpecContext:
-        """What the validation of a spec needs to know of this node and the mesh."""
+        """What the validation of a spec needs to know about this node and the mesh."""
         live = self._core.ownership.live()
         told = [facts for node, facts in self._core.steward.leasing.facts.items() if node in live]
         present = {secret for facts in told for secret in facts.secrets}
@@ -213,7 +216,7 @@ class NodeHealth:
             self._driver.send(node, facts)
 
     def meta(self) -> Meta:
-        """What gossip tells of this node."""
+        """What gossip reports about this node."""
         node = self._config.node
         return Meta(
             name=node.name,
@@ -236,17 +239,17 @@ class NodeHealth:
 
     @property
     def answers(self) -> bool:
-        """Whether a task that this node does not know is unknown to the mesh."""
+        """Whether this node can be sure that a task it does not know is unknown to the whole mesh."""
         return self.compared or self._members() <= 1
 
     def _why_not(self) -> str:
         return self._fitness.reason if self.compared else "compares its state with its peers"
 
-    # ---- how it is
+    # ---- health checks
 
     def check(self, gossip: float) -> Meta:
-        """Called every `CHECK_EVERY` seconds. `gossip`: when the last gossip message arrived. Returns what gossip
-        tells others.
+        """Called every `CHECK_EVERY` seconds. `gossip`: when the last gossip message arrived. Returns the facts to
+        gossip.
         """
         now = boottime()
         if not self.compared:
@@ -270,14 +273,14 @@ class NodeHealth:
         return self.meta()
 
     def _has_compared(self, waited: float) -> bool:
-        """With every live peer; or this node is alone, or it has waited long enough."""
+        """Whether this node has compared its state with every live peer, or has waited long enough."""
         others = self._core.ownership.live() - {self._core.me}
         if others:
             return others <= self._core.replicator.synced or waited > READY_AFTER
         return waited > (READY_AFTER if self._members() > 1 else 1.0)
 
     def _causes(self, now: float) -> list[Cause]:
-        """The words stay the same while the cause does: each change is told to the whole mesh."""
+        """The current causes. Keep their texts stable: each change is gossiped to the whole mesh."""
         causes = []
         if (disk := self._disk()) is not None:
             causes.append(Cause("disk", disk[0], 0.0, fatal=True))
@@ -296,7 +299,7 @@ class NodeHealth:
         return None if disk is None else f"{disk[1]} below {self._data.path}"
 
     def _disk(self) -> tuple[str, str] | None:
-        """The same in words that stay as they are, for the mesh, and in figures."""
+        """What is wrong with the disk, or None: a stable text for the mesh, and a text with the figures."""
         stalled = self._driver.storage.stalled
         if stalled is not None:
             reason = str(stalled.strerror or stalled)
@@ -329,19 +332,19 @@ class NodeHealth:
 
 @functools.lru_cache(maxsize=1)
 def _programs(plugins: frozenset[str]) -> frozenset[str]:
-    """The programs among what the nodes offer."""
+    """The program names among the plugins that the nodes offer."""
     return frozenset(name.removeprefix(PROGRAM) for name in plugins if name.startswith(PROGRAM))
 
 
 class StopConditions:
-    """`failure`: why this node stopped by itself."""
+    """Stops the node if it must not continue. `failure`: the reason."""
 
     def __init__(self, core: Core, data_dir: Path) -> None:
         self._core, self._data_dir = core, data_dir
         self.failure: str | None = None
 
     def lost(self, *, joining: bool) -> bool:
-        """Whether this node has to go. `joining`: of two that cannot speak with each other the newcomer goes."""
+        """Whether this node must stop. `joining`: if two nodes have no common protocol, the newcomer stops."""
         if self._core.replicator.boot_reused:
             self._on_boot_reused(self._core.boot)
         elif joining:
@@ -349,12 +352,12 @@ class StopConditions:
             apart = strangers(self._core.ownership.members[node].meta for node in others)
             if apart:
                 self._fail(
-                    f"no common protocol with the mesh: {apart[0]}; go over a version that speaks both"
+                    f"no common protocol with the mesh: {apart[0]}; first use a version that speaks both"
                 )
         return self.failure is not None
 
     def conflict(self, conflict: Conflict) -> None:
-        """Somebody else has our key, or had it."""
+        """Handle a node key that is, or was, used by two processes."""
         if conflict.id == self._core.me and conflict.boot > self._core.boot:
             self._on_boot_reused(conflict.boot)
         else:
@@ -363,7 +366,7 @@ class StopConditions:
             )
 
     def _on_boot_reused(self, used: Boot) -> None:
-        """Go before more is written under a boot that is used."""
+        """Stop before anything more is written under a boot number that was already used."""
         self._keep_boot(used)
         self._fail(
             f"the mesh knows a later life of this node (boot {used}): its data directory was restored from a "
@@ -372,12 +375,12 @@ class StopConditions:
         )
 
     def _keep_boot(self, used: Boot) -> None:
-        """The next start is above it."""
+        """Save the boot number, so that the next start uses a higher one."""
         if self.failure is None:
             try:
                 raise_boot(self._data_dir, used)
             except (OSError, BadKey) as error:
-                log.error("the boot cannot be kept; the next start needs a right clock", error=str(error))
+                log.error("cannot save the boot; the next start needs a correct clock", error=str(error))
 
     def _fail(self, why: str) -> None:
         if self.failure is None:

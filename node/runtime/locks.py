@@ -22,21 +22,22 @@ class Locks:
         self._core, self._driver = core, driver
 
     async def acquire(self, tenant: str, name: str, *, holder: str, ttl: float, key: str) -> Lock:
-        """Take the lock. The same `key` again is the same request: it has the lock, perhaps under a larger token.
-        Raises Refused 409 while another has it, 503 without a majority."""
+        """Take the lock. Repeating a request with the same `key` succeeds again, perhaps with a larger token.
+        Raises Refused 409 while another holder has the lock, and 503 without a majority.
+        """
         return self._held(
             tenant, name, await self._ask("take", tenant, name, (0, key, 0), ttl, holder), holder
         )
 
     async def renew(self, tenant: str, name: str, *, token: int, holder: str, ttl: float) -> Lock:
-        """Hold it for `ttl` seconds from now on. Raises Refused 409 when it is not held under this token any more."""
+        """Hold the lock for `ttl` seconds from now. Raises Refused 409 if it is no longer held under this token."""
         whole, known = await self._whole(tenant, name, token)
         return self._held(
             tenant, name, await self._ask("renew", tenant, name, whole, ttl, holder or known), holder or known
         )
 
     async def release(self, tenant: str, name: str, *, token: int) -> Lock:
-        """Free it. Raises Refused 409 when it is not held under this token."""
+        """Release the lock. Raises Refused 409 if it is not held under this token."""
         whole, _ = await self._whole(tenant, name, token)
         result = await self._ask("release", tenant, name, whole, 0.0, "")
         if not result.won:
@@ -59,7 +60,7 @@ class Locks:
         )
 
     async def answer(self, operation: str, arguments: dict[str, Any]) -> Lock:
-        """For plugins, also in worker processes."""
+        """Carry out a lock operation for a plugin, which may run in a worker process."""
         match operation:
             case "acquire":
                 return await self.acquire(**arguments)
@@ -70,7 +71,7 @@ class Locks:
         raise refuse(501, "not-known-here", f"this node does not know the operation {operation}")
 
     async def _whole(self, tenant: str, name: str, token: int) -> tuple[LeaseToken, str]:
-        """The lease's token of this epoch, and its holder."""
+        """The full lease token for this epoch, and its holder."""
         result = await self._ask("read", tenant, name, FREE, 0.0, "")
         if not result.won:
             raise self._nobody(result)

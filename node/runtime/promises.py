@@ -1,12 +1,12 @@
-"""What this node has promised, on its disk: one file of checksummed records, written before an answer leaves.
+"""Stores this node's promises in one file of checksummed records, each written before its answer is sent.
 
-`leases.log`: a header (magic, version), then records `<length u32><crc32 u32><payload>`. A record that the end of the
-file cuts short, or followed by nothing but zeros, is a write that a crash interrupted: nothing of it was answered, it
-is cut off. Anything else that does not check is damage and the node refuses to start, for a voter that forgets what it
-promised is worse than none. A file that has grown is replaced by a snapshot.
+`leases.log`: a header (magic, version), then records `<length u32><crc32 u32><payload>`. An invalid record that is
+truncated, or followed only by zeros, is a write interrupted by a crash. It was never answered, so it is cut off. Any
+other invalid record is damage, and the node refuses to start: a voter that forgets its promises is worse than none. A
+file that has grown is replaced by a snapshot.
 
-Measured on ext4: append and fdatasync of one promise 0.2 ms (p95 0.3), replacing a file of 4,096 of them 18 ms (36).
-Hence the file is appended to.
+Measured on ext4: appending one promise with fdatasync takes 0.2 ms (p95 0.3); replacing a file of 4,096 promises takes
+18 ms (p95 36). Hence the file is appended to.
 """
 
 import os
@@ -27,13 +27,13 @@ VERSION = 1
 _HEADER = struct.Struct("<8sH")
 _RECORD = struct.Struct("<II")
 GROWN = 1 << 20
-"""Bytes from which the file is replaced by a snapshot when that is less than half of it."""
+"""Above this many bytes, the file is replaced by a snapshot once it is also over twice the size of the last one."""
 RETRY = 0.5
-"""Seconds between tries while the disk refuses."""
+"""Seconds between attempts while the disk refuses writes."""
 
 
 class LeaseFile:
-    """`submit` writes in order, on a thread of its own; `done` is called there when the items are durable."""
+    """`submit` writes in order, on its own thread. `done` is called on that thread once the items are durable."""
 
     def __init__(self, path: Path, load: Callable[[bytes], None]) -> None:
         """Raises CannotStart, OSError; what `load` raises counts as damage."""
@@ -61,7 +61,7 @@ class LeaseFile:
         self._thread.submit(self._write, b"".join(map(_framed, items)), done, whole)
 
     def close(self) -> None:
-        """Write what is queued, unless the disk refuses. Once is enough."""
+        """Write what is queued, unless the disk refuses. Closing twice is harmless."""
         if self._closing.is_set():
             return
         self._closing.set()
@@ -85,7 +85,7 @@ class LeaseFile:
                 return
 
     def _append(self, data: bytes) -> None:
-        os.ftruncate(self._fd, self.size)  # a try before this one may have written a part
+        os.ftruncate(self._fd, self.size)  # an earlier attempt may have written part of it
         at = self.size
         while at < self.size + len(data):
             at += os.pwrite(self._fd, data[at - self.size :], at)
@@ -104,7 +104,7 @@ def _framed(payload: bytes) -> bytes:
 
 
 def _read(path: Path, data: bytes, load: Callable[[bytes], None]) -> int:
-    """Hands over every record; the offset at which the sound ones end."""
+    """Pass every record to `load`. Returns the offset at which the intact records end."""
     if len(data) < _HEADER.size:
         raise _damaged(path, 0)
     magic, version = _HEADER.unpack_from(data)

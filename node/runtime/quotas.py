@@ -1,4 +1,4 @@
-"""Decides whether a tenant may submit more, from what the mesh has lately used. `node.services.tenants` counts that."""
+"""Decides from a tenant's recent usage whether it may submit more. `node.services.tenants` counts the usage."""
 
 import math
 import time
@@ -15,7 +15,7 @@ DAY = 86_400
 BURST = 1.0
 """Seconds of `submit_rate` that may be used at once."""
 COUNTED_WITHIN = 3.0
-"""Seconds until the count of the mesh includes a new task."""
+"""Seconds until the mesh-wide count includes a new task."""
 NO_LIMITS = TenantPolicy()
 
 
@@ -56,7 +56,7 @@ class Quotas:
         self._clock = clock
         self._recent: defaultdict[str, deque[tuple[float, int]]] = defaultdict(deque)
         self._paid_at: dict[str, float] = {}
-        """Tenant -> when its rate has made up for all its submits."""
+        """Tenant -> the time at which its rate has paid off all its submits."""
 
     def policy_of(self, tenant: str) -> TenantPolicy | None:
         return self.tenants.get(tenant)
@@ -89,12 +89,12 @@ class Quotas:
         if (rate := policy.submit_rate) is not None:
             ahead = self._paid_at.get(tenant, -math.inf) - self._clock()
             if (wait := ahead - max(0.0, BURST - 1 / rate)) > 0:
-                state = f"is {math.ceil(ahead * rate):,} tasks ahead of its rate a second"
+                state = f"is {math.ceil(ahead * rate):,} tasks ahead of its rate per second"
                 raise over_quota(Excess(tenant, "submit_rate", round(rate, 6), state, min(wait, 365 * DAY)))
         self._add(tenant, count)
 
     def release(self, tenant: str, count: int) -> None:
-        """Reserved tasks were not created."""
+        """Undo the reservation of tasks that were not created."""
         self._add(tenant, -count)
 
     def _add(self, tenant: str, count: int) -> None:
@@ -106,19 +106,19 @@ class Quotas:
                 self._recent[tenant].append((self._clock(), count))
 
     def charge_rate(self, tenant: str, count: int) -> None:
-        """Some node has admitted these tasks."""
+        """Charge the tenant's submit rate for tasks that any node has admitted."""
         if (rate := self.tenants.get(tenant, NO_LIMITS).submit_rate) is not None:
             self._paid_at[tenant] = max(self._paid_at.get(tenant, -math.inf), self._clock()) + count / rate
 
     def apply(self, tenants: Mapping[str, TenantPolicy]) -> None:
-        """A new rate counts at once, whatever the tenant owed under the old one."""
+        """A new rate applies at once, whatever the tenant owed under the old one."""
         for tenant, before in self.tenants.items():
             if tenants.get(tenant, NO_LIMITS).submit_rate != before.submit_rate:
                 self._paid_at.pop(tenant, None)
         self.tenants = tenants
 
     def counted(self, tenant: str, used: Counter[str]) -> None:
-        """Take a new count of the mesh. It may or may not include the latest tasks, so they stay reserved."""
+        """Accept a new mesh-wide count. It may or may not include the latest tasks, so they stay reserved."""
         recent = self._recent[tenant]
         while recent and recent[0][0] < self._clock() - COUNTED_WITHIN:
             recent.popleft()

@@ -63,11 +63,11 @@ class MeshSettings:
         return self.applied[-1].number if self.applied else 0
 
     def get(self, setting: Setting[T], name: str = "") -> T:
-        """The value, or the default. `name`: what stands for the * of the key."""
+        """The value, or the default. `name`: the part that replaces the * in the key."""
         return cast("T", self._values.get(setting.prefix + name, setting.default))
 
     def all(self, setting: Setting[T | None]) -> dict[str, T]:
-        """What stands for the * of the key -> value, for all such keys that are set."""
+        """Name -> value for all keys of this setting that are set. The name is the part that replaces the *."""
         return {
             key.removeprefix(setting.prefix): value
             for key, value in self._values.items()
@@ -109,7 +109,7 @@ class MeshSettings:
         return values
 
     def mistakes(self, changes: Mapping[str, Any]) -> Problems:
-        """What is wrong with these JSON values. None unsets a key, also a key of another version."""
+        """The errors in these JSON values. None unsets a key, even one that only another version knows."""
         problems = Problems()
         for key, value in changes.items():
             setting, pointer = self.setting_of(key), f"/{escape(key[:200])}"
@@ -124,7 +124,7 @@ class MeshSettings:
         return problems
 
     def back_to(self, number: int) -> dict[str, Any]:
-        """The changes that bring back the lasting values of a revision. Raises Refused 404."""
+        """The changes that restore the permanent values of a revision. Raises Refused 404."""
         self.refresh()
         oldest = self.applied[-HISTORY].number if len(self.applied) > HISTORY else 0
         if not oldest <= number <= self.revision:

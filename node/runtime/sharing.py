@@ -1,4 +1,4 @@
-"""Changes join tokens, keys and records of the commons, on the thread of membership."""
+"""Changes join tokens, keys and shared records on the membership thread."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -13,7 +13,7 @@ WAIT = 10.0  # seconds for the disk
 
 
 async def keep(membership: Membership, act: Callable[[Enrollment], Coroutine[Any, Any, T]]) -> T:
-    """Run `act` there, and return its result. Raises Refused if this node stops, or cannot write to its disk."""
+    """Run `act` on that thread and return its result. Raises Refused if this node stops or cannot write to disk."""
     if not membership.alive:
         stopping = refuse(503, "stopping", "this node is stopping: ask another one")
         stopping.retry_after = 1.0

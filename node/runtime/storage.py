@@ -84,12 +84,12 @@ class Storage:
             log.warning("an envelope in the log cannot be read", error=str(error), file=location.file)
 
     def start(self) -> None:
-        """From now on it writes, and calls back on the running loop."""
+        """Start writing. Callbacks arrive on the running loop."""
         self._loop = asyncio.get_running_loop()
         self._writer.start()
 
     def post(self, call: Callable[..., object], *arguments: object) -> None:
-        """Have the loop make this call; from any thread. Dropped once the loop is closed."""
+        """Schedule this call on the loop, from any thread. It is dropped once the loop is closed."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(call, *arguments)
 
@@ -112,7 +112,7 @@ class Storage:
         return self._writer.stalled
 
     def appended(self, names: Sequence[Name], places: Sequence[Location]) -> list[bytes]:
-        """These envelopes are durable there. Returns the envelopes in the log that waited for one of them."""
+        """Record where these envelopes are stored. Returns the envelopes in the log that waited for one of them."""
         for name, place in zip(names, places, strict=True):
             self.places.note(*name, place)
         return self._loader.released(list(names))
@@ -165,7 +165,7 @@ class ArchivedBatches:
         self.archive.stage(slot, row)
 
     def revive(self, slot: int, row: Row) -> None:
-        """The batch of this row is alive: its ledger counts it from now on."""
+        """Mark the row's batch as live: its ledger counts it from now on."""
         if (slot, row.batch) not in self._alive:
             self._alive[slot, row.batch] = row
             self.archive.discount(slot, row, -1)
@@ -180,7 +180,7 @@ class ArchivedBatches:
         return facts
 
     def load(self, slot: int, batch: str) -> list[Kept]:
-        """As `take_out`, but a damaged row has no facts until it is repaired."""
+        """Like `take_out`, but a damaged row has no facts until it is repaired."""
         try:
             return self.take_out(slot, batch)
         except Rotten:
@@ -196,7 +196,7 @@ class ArchivedBatches:
 
 
 class Places:
-    """Where each envelope lies in the log: a file and an offset in 64 bits. The places of one author ascend, except
+    """Where each envelope is in the log: a file and an offset in 64 bits. The places of one author ascend, except
     after a repair of the log.
     """
 
@@ -206,7 +206,7 @@ class Places:
         self._unordered: set[tuple[int, str]] = set()
 
     def note(self, slot: int, author: str, seq: int, location: Location) -> None:
-        """The author's next envelope is here. Repeated and compacted envelopes are ignored."""
+        """Record the place of the author's next envelope. Repeated and compacted envelopes are ignored."""
         places = self._found.get((slot, author))
         if places is None:
             places = self._found[slot, author] = array("Q")
@@ -240,7 +240,7 @@ class Places:
         )
 
     def trim(self, slot: int, floors: Mapping[Writer, int]) -> None:
-        """Everything up to the floors is compacted."""
+        """Forget the places up to the floors, which are now compacted."""
         for author, floor in floors.items():
             before = self._floors.get((slot, author), 0)
             if floor > before:
@@ -253,7 +253,7 @@ class Places:
                     self._unordered.discard((slot, author))
 
     def oldest(self) -> dict[int, list[int]]:
-        """File number -> the slots whose first envelope lies there."""
+        """File number -> the slots whose first envelope is in that file."""
         found: dict[int, list[int]] = {}
         for (slot, author), places in self._found.items():
             if places:

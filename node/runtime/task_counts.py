@@ -1,4 +1,4 @@
-"""How many tasks this node's slots hold, by tenant and state. Counting takes turns with other work."""
+"""Counts the tasks in this node's slots, by tenant and state. Counting yields to other work."""
 
 import asyncio
 import math
@@ -10,17 +10,17 @@ from node.core.counts import counting
 from node.core.machine import Core
 
 COUNT_EVERY = 0.3
-"""Seconds for which a count of all tasks is good; bulk tasks are counted by bitmap, special ones one by one."""
+"""Seconds for which a count of all tasks is valid. Bulk tasks are counted by bitmap, special ones one by one."""
 COUNT_SHARE = 0.2
 """Counting takes at most this share of the time. With very many tasks, a count is kept longer."""
 COUNT_WITHIN = 0.4
-"""Seconds for which an answer waits for a new count; then it has the last one."""
+"""Seconds that a request waits for a new count. After that it gets the previous one."""
 TURN = 100
-"""Tasks or batches counted in one turn of the loop, some milliseconds."""
+"""Tasks or batches counted in one turn of the loop, which takes a few milliseconds."""
 
 
 class TaskCounts:
-    """`archived`: as `counting` takes it."""
+    """`archived`: see `node.core.counts.counting`."""
 
     def __init__(self, core: Core, archived: Mapping[int, Mapping[tuple[str, str], int]]) -> None:
         self._core, self._archived = core, archived
@@ -29,7 +29,7 @@ class TaskCounts:
         self._count: asyncio.Task[None] | None = None
 
     async def read(self) -> Counter[tuple[str, str]]:
-        """(tenant, state) -> number of tasks. All that ask meanwhile wait for the same count."""
+        """(tenant, state) -> number of tasks. Concurrent callers wait for the same count."""
         if self._count is None and boottime() >= self._due:
             self._count = asyncio.get_running_loop().create_task(self._count_all())
         if self._count is not None:

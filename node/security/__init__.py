@@ -1,4 +1,4 @@
-"""Which nodes may speak in the mesh, and as which node. Which clients may use the API.
+"""Decides which nodes may take part in the mesh, under which identity, and which clients may use the API.
 
     keys.py          the node's own key, its boot counter, and the cluster key
     keyring.py       the current cluster key and its rotation
@@ -11,12 +11,12 @@ Theory of operation. The *node key* is a CURVE pair, made once and kept in the d
 hash. The *cluster key* is 32 random bytes that every member holds. The key pair of the join sockets is derived from
 it, and a newcomer proves that it holds it. It can be replaced while nodes run; the mesh id stays. The *roster*
 lists the public keys of the members. It only grows. Each entry counts the *verdicts* on its node: an odd number
-means revoked. A *join_token* is the record of a one-time join token: the hash of its secret, its expiry, and the nodes
+means revoked. Each one-time join token has a *record*: the hash of its secret, its expiry, and the nodes
 that used it. Members keep all of this equal (`node.membership.roster_sync`), and access tokens too.
 
 Members are trusted. A malicious member can do whatever a member may until it is revoked. This includes revoking
 others, because no operator signs a verdict. It cannot speak as another node, because CURVE names the sender. It
-cannot readmit itself, because an entry that a node sends of itself carries no verdict.
+cannot readmit itself, because an entry that a node sends about itself carries no verdict.
 
 A revocation holds on every node that knows of it. A node that was away learns of it at its first contact with a
 member. The cluster key never travels without the revocation list.

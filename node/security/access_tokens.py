@@ -1,6 +1,6 @@
 """Access tokens: the text with which a client uses the API, and the record that members keep of it.
 
-The text is `collect_` and 40 letters and digits: 32 of a secret, and 8 of a checksum. So scanners find tokens that were
+The text is `collect_` and 40 letters and digits: a secret of 32 and a checksum of 8. So scanners find tokens that were
 published by mistake, and a node can tell a damaged token from a foreign one.
 
 The record has the hash of the text, never the text.
@@ -25,13 +25,14 @@ MAX_TOKENS = 4096
 KEPT = 7 * 86_400
 """Seconds for which an expired token is still listed."""
 USE_STEP = 60
-"""Seconds between two notes of a use. All members hear of each."""
+"""Minimum seconds between two recorded uses of a token. Each is sent to all members."""
 MAX_TIME = 1 << 40
 NAME = re.compile(r"[A-Za-z0-9._@-]{1,63}")
 
 
 class AccessTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What members know of an access token. Times are Unix seconds. `expires`: 0 for never. `used`: the last use, or 0.
+    """What members know about an access token. Times are Unix seconds. `expires`: 0 for never.
+    `used`: the last use, or 0.
 
     `role`: such as "operator", or "operator@sales" in one tenant. A role that a version does not know allows nothing.
     So a version without tenants refuses their tokens; it would ignore a new field.
@@ -100,7 +101,7 @@ class AccessTokens(Commons[AccessTokenRecord]):
         self.uses: dict[bytes, int] = {}
 
     def unheard(self) -> list[AccessTokenRecord]:
-        """Records with uses here that other members should hear of."""
+        """The records whose latest use here should be sent to the other members."""
         held = [(record, at) for key, at in self.uses.items() if (record := self.get(key)) is not None]
         return [
             msgspec.structs.replace(record, used=at) for record, at in held if at >= record.used + USE_STEP

@@ -37,7 +37,7 @@ class Record(Protocol):
 
     @property
     def kept_until(self) -> float:
-        """Unix time at which all members forget it. A withdrawal must not change it: some may not know of it yet."""
+        """Unix time at which all members forget it. A withdrawal must not change it: some may have missed that."""
 
 
 R = TypeVar("R", bound=Record)
@@ -47,7 +47,7 @@ _encode = msgspec.msgpack.Encoder().encode
 class Commons(Generic[R]):
     """The records of one kind. `path`: where `save` writes them.
 
-    `name`: of the kind, in messages. `about`: the same for people. `most`: how many records `add`
+    `name`: the kind's name in protocol messages. `about`: its name for users. `most`: how many records `add`
     allows. Copies from other members always merge, or two halves of a mesh could not become one again.
     """
 
@@ -119,7 +119,7 @@ class Commons(Generic[R]):
         return self._held.get(key)
 
     def all(self, now: float) -> list[R]:
-        """All records that are not forgotten. They are forgotten in this order."""
+        """All records that are not forgotten yet, in the order in which they will be."""
         found = [record for record in self._held.values() if now < record.kept_until]
         return sorted(found, key=lambda record: (record.kept_until, record.key))
 

@@ -1,8 +1,8 @@
-"""The keys with which a node encrypts its data directory. They lie there, wrapped by the key of the operator.
+"""The keys with which a node encrypts its data directory. They are stored there, wrapped by the operator's key.
 
-Each new key of the operator brings a new data key. The order of a change lets a start be interrupted at any moment:
-the keys are saved, then log and archive are rewritten, then that is noted. Earlier data keys stay for what was damaged
-at that time.
+Each new operator key creates a new data key. A key change can be interrupted at any moment, because of its order: save
+the keys, rewrite log and archive, then record that this is done. Earlier data keys are kept for data that was damaged
+during the rewrite.
 """
 
 import os
@@ -18,12 +18,12 @@ from state.storage.durable import replace_file
 
 FILE = "data.keys"
 SHORTEST = 32
-"""Characters of the operator's key. It must be random: nothing slows down the guessing of a password."""
+"""Minimum length of the operator's key. It must be random: nothing slows down password guessing."""
 COMMAND_TIMEOUT = 60
 
 
 class _Stored(msgspec.Struct, kw_only=True):
-    """`state`: the key of all of log and archive, counted from 1. 0: they are plain. -1: they are being rewritten."""
+    """`state`: the number of the key that encrypts log and archive, from 1. 0: unencrypted. -1: being rewritten."""
 
     version: int = 1
     keys: list[bytes] = []
@@ -33,7 +33,7 @@ class _Stored(msgspec.Struct, kw_only=True):
 class DataKeys:
     """Reads the keys, and changes nothing. Raises CannotStart, OSError.
 
-    `secrets`, `state`: the cipher for secrets, and that for log and archive. `stale`: these two must be rewritten.
+    `secrets`, `state`: the ciphers for secrets and for log and archive. `stale`: log and archive must be rewritten.
     """
 
     def __init__(self, data: Path, config: EncryptionConfig) -> None:
@@ -48,7 +48,7 @@ class DataKeys:
         self.stale = self._stored.state != self._wanted
 
     def _read(self, config: EncryptionConfig) -> tuple[_Stored, bool]:
-        """The keys, and whether the key of the operator is new."""
+        """The keys, and whether the operator's key is new."""
         if not self._path.exists():
             return _Stored(), True
         data = self._path.read_bytes()
@@ -88,7 +88,7 @@ class DataKeys:
 
 
 def secrets_cipher(config: Config) -> Cipher:
-    """For a command on the host of a node. If the keys are out of its reach, only the use of a secret fails."""
+    """The cipher for a command run on a node's host. If it cannot read the keys, only using a secret fails."""
     try:
         return DataKeys(config.node.data_dir, config.encryption).secrets
     except (CannotStart, OSError):

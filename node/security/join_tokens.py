@@ -8,14 +8,14 @@ The text is `cm1-` and Base32 of a checksum (4 bytes, against typing errors) and
              (32 bytes), so that only a member can receive the secret, and the mesh id (8 bytes).
     kind 2   `secret` is a rotated cluster key (44 bytes).
 
-A *join_token* is the record of a one-time token. All members hold it, so any of them can admit the bearer of the token.
+Each one-time token has a *record*. All members hold it, so any of them can admit the bearer of the token.
 It has the hash of the secret, never the secret. Two copies merge as a lattice join: the union of the uses, the
 earlier expiry, the smaller number of uses, and a withdrawal that stays.
 
-A member redeems a join_token on its own knowledge, and tells all others at once. During a partition, two members may
-both redeem the last use. When they meet, both see this and revoke the nodes that came too late (`surplus`): the
-first uses by time, then by id, stand. So no member ever admits more nodes than a token allows, and the mesh
-corrects an excess once the partition heals. Expiry goes by the wall clock of the admitting member. A join_token is
+A member redeems a token based on what it knows locally, and tells all others at once. During a partition, two members
+may both redeem the last use. When they meet, both see this and revoke the nodes that came too late (`surplus`): the
+earliest uses stay valid, with ties broken by id. So no member ever admits more nodes than a token allows, and the mesh
+corrects an excess once the partition heals. Expiry goes by the wall clock of the admitting member. A record is
 forgotten a week after its expiry.
 
 Used on one loop; any thread may call `encode`.
@@ -80,7 +80,7 @@ class JoinToken:
 
 @dataclass(frozen=True, slots=True)
 class OneTimeToken:
-    """A one-time token. `addresses`: join sockets, that of its issuer first. `server_key`: their public key (Z85)."""
+    """A one-time token. `addresses`: join sockets, the issuer's first. `server_key`: their public key (Z85)."""
 
     addresses: tuple[str, ...]
     secret: bytes = field(repr=False)
@@ -146,7 +146,7 @@ class JoinTokenRefused(Exception):
 
 
 class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What members know of a one-time token.
+    """What members know about a one-time token.
 
     `verifier`: the hash of its secret. `expires`: Unix seconds. `uses`: how many nodes it may admit. `used`: (node,
     Unix milliseconds) of each admission, sorted by node.

@@ -185,7 +185,7 @@ def load_keys(data_dir: Path) -> NodeKeys:
 
 
 def boot_floor(wall_s: float) -> int:
-    """Return a boot above those of all earlier lives: whole seconds since 2025, by the clock.
+    """Return a boot number above all earlier ones: whole seconds since 2025, by the clock.
 
     A counter alone would repeat boots if the data directory was restored from a backup, or only its key was kept.
     The node's envelopes would then reuse sequence numbers that the replicas already hold.
@@ -194,7 +194,7 @@ def boot_floor(wall_s: float) -> int:
 
 
 def raise_boot(data_dir: Path, above: int = 0) -> Boot:
-    """Return the boot of the life that begins now: the last one plus one, saved before it is used. Raises BadKey.
+    """Return the boot number for this start: the last one plus one, saved before it is used. Raises BadKey.
 
     `above`: a boot of this node that others have seen, in case the data directory was restored from a backup.
     """

@@ -1,14 +1,14 @@
 """The settings of the mesh, as a set of revisions in the commons.
 
 A revision is one request: it sets or unsets some keys, and never changes afterwards. So a node has all changes of a
-request, or none. Its number is one above all that its node knew. Of each key the largest revision counts. A revision
-for a limited time counts until then; afterwards the one before it counts again, without any message.
+request, or none. Its number is one above the highest that its node knew. For each key, the highest revision wins. A
+temporary revision applies until it expires; then the previous one applies again, without any message.
 
-Two sides of a cut may change the same key. A revision names the one that it replaced, so every node can tell that the
-other was overruled unseen.
+Both sides of a network partition may change the same key. A revision names the one that it replaced, so every node can
+detect that a concurrent change was overridden.
 
-The newest `HISTORY` revisions are kept, and every older one that may still count. More revisions never make an old one
-count again, so all members drop the same ones.
+The newest `HISTORY` revisions are kept, and every older one that may still apply. New revisions never make an old one
+apply again, so all members drop the same ones.
 """
 
 import math
@@ -32,7 +32,7 @@ NO_STAMP: Stamp = (0, "", 0)
 
 
 class Edit(msgspec.Struct, frozen=True, array_like=True):
-    """`value`, `before`: JSON. `replaces`: the largest revision of this key that the node knew."""
+    """`value`, `before`: JSON. `replaces`: the highest revision of this key that the node knew."""
 
     value: bytes
     before: bytes = UNSET
@@ -40,7 +40,7 @@ class Edit(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Revision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Times are milliseconds since 1970. `until_ms`: when it stops counting, or 0 for never."""
+    """Times are milliseconds since 1970. `until_ms`: when it expires, or 0 for never."""
 
     number: int
     node: str
@@ -111,7 +111,7 @@ class Revisions(Commons[Revision]):
     def draft(
         self, values: Mapping[str, bytes], *, node: str, who: str, now: float, lasts: float | None = None
     ) -> Revision:
-        """The next revision. It leaves out the keys that have their value already, and for good."""
+        """The next revision. It leaves out keys that already have their value permanently."""
         ordered, edits = self.ordered, {}
         current = counting(ordered, now)
         last = {key: revision.stamp for revision in ordered for key in revision.edits}
@@ -146,7 +146,7 @@ def conflicts(ordered: Iterable[Revision]) -> Iterator[Conflict]:
 
 
 def _needed(newest_first: Sequence[Revision], now: float) -> Iterator[Revision]:
-    """The history, and the revisions that give the values from which it begins."""
+    """The history, plus the older revisions that provide its initial values."""
     yield from newest_first[:HISTORY]
     settled: set[str] = set()
     for revision in newest_first[HISTORY:]:

@@ -35,11 +35,11 @@ _Z85 = re.compile(rb"[0-9a-zA-Z.\-:+=^!/*?&<>()\[\]{}@%%$#]{%d}" % KEY_LENGTH)
 
 
 class BadRoster(Exception):
-    """Bytes or an entry that no roster may hold. Nothing was changed."""
+    """The data or entry is not valid for a roster. Nothing was changed."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One member. `boot`: the life in which it stated the other facts. Addresses are `host:port`, "" if unknown.
+    """One member. `boot`: the boot in which it stated the other facts. Addresses are `host:port`, "" if unknown.
 
     `verdicts`: how often the node was revoked or readmitted; odd means revoked. A revoked entry with 0 verdicts
     comes from a version that did not count them.

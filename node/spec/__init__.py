@@ -1,6 +1,6 @@
 """Checks the tasks that users submit and turns them into the canonical form that the mesh stores.
 
-A task that passes has one canonical form: equal tasks have equal bytes. A task with mistakes is refused with
+A task that passes has one canonical form: equal tasks have equal bytes. A task with errors is refused with
 all of them at once, each with its JSON pointer, the value, what is allowed and a remedy.
 
     check        checks a task and returns its canonical form, or all of its errors

@@ -1,8 +1,8 @@
 """Checks a task and returns its canonical form, or all of its errors.
 
-Durations, sizes and rates become numbers first. A correct task then needs one typed conversion and the rules. Only if
-that fails, each field is converted by itself and the rules run on the fields that could be read. So one answer lists
-every error.
+Durations, sizes and rates become numbers first. A correct task then needs one typed conversion and the rules. If that
+fails, each field is converted separately and the rules run on the fields that could be read. So one answer lists every
+error.
 """
 
 import re
@@ -32,7 +32,7 @@ NOTHING: Mapping[str, Any] = MappingProxyType({})
 MAX_BYTES = 64 * 1024
 """Largest canonical spec. Every replica stores it, and every lease carries it."""
 MAX_DEPTH = 100
-"""Tables and lists within each other. Stewards and plugins walk through options by recursion."""
+"""Maximum nesting of tables and lists. Stewards and plugins walk through options recursively."""
 _ENCODER = msgspec.json.Encoder(order="deterministic")
 _AT = re.compile(r" - at `\$?(?P<path>[^`]*)`$")
 _STEP = re.compile(r"\.(?P<key>[^.\[]+)|\[(?P<index>\d+|\.\.\.)\]")
@@ -48,7 +48,7 @@ class Checked(msgspec.Struct, frozen=True):
 
 
 class Precedent(msgspec.Struct, frozen=True):
-    """A task that passed. Of a task with the same shape, only the options of the source need a check."""
+    """A task that passed. For a task with the same shape, only the source's options need checking."""
 
     shape: Shape
     spec: TaskSpec
@@ -67,8 +67,8 @@ class Precedent(msgspec.Struct, frozen=True):
 class SpecChecker:
     """Checks tasks against the installed plugins and the current state of the mesh. Create one per request.
 
-    `context`: a function is called once, when a task names a path, a secret, a program or a node.
-    `tenants`: those that an admin has created. `own`: the tenant of the sender's token; all tasks must belong to it.
+    `context`: if it is a function, it is called once, when a task names a path, a secret, a program or a node.
+    `tenants`: the tenants created by an admin. `own`: the tenant of the sender's token; all tasks must belong to it.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class SpecChecker:
         self._isolated: dict[str, PluginChecker] = {}
 
     def plugins_for(self, spec: TaskSpec) -> PluginChecker:
-        """Knows only the folders and secrets that this task may use."""
+        """A checker that knows only the folders and secrets that this task may use."""
         if not spec.isolated:
             return self._plugins
         if spec.tenant not in self._isolated:
@@ -107,7 +107,7 @@ class SpecChecker:
         return self._own is not None or (tenant != DEFAULT and tenant in self._tenants)
 
     def check_line(self, line: bytes) -> Checked:
-        """Check a task given as JSON text. The line before is its `Precedent`. Raises InvalidSpec."""
+        """Check a task given as JSON text. The previous line is its `Precedent`. Raises InvalidSpec."""
         if self._before is not None and (checked := self._before.check(line)) is not None:
             return checked
         checked = self._check_text(line)
@@ -179,7 +179,7 @@ class SpecChecker:
         return self._explain(table, problems, single=single)
 
     def _explain(self, table: Any, problems: Problems, *, single: bool) -> Checked:
-        """Convert each field by itself, so that every error is found."""
+        """Convert each field separately, so that every error is found."""
         spec = convert_fields(NewTask, table, "", problems, instead={"source": {}, "sink": []})
         if spec is None:
             raise InvalidSpec(problems.items)
@@ -225,7 +225,7 @@ class SpecChecker:
                 )
 
     def _steps(self, spec: TaskSpec, problems: Problems, *, placed: bool) -> list[Step]:
-        """The transforms; none if one has a mistake."""
+        """The transforms; none if one has an error."""
         plugins = self.plugins_for(spec)
         found = [
             (plugins.check("transform", table, f"/transform/{index}", problems, placed=placed), table)
@@ -264,12 +264,12 @@ def _reads_itself(source: Any, sink: Any) -> bool:
 
 
 def _check_cursor(spec: TaskSpec, source: type[Any] | None, problems: Problems) -> None:
-    """A source that knows by itself what is new needs no field for it."""
+    """A source that tracks what is new on its own needs no incremental field."""
     continues = getattr(source, "continues", False)
     if continues and spec.incremental is not None:
         problems.add(
             "/incremental",
-            "has no meaning for this source: each run goes on where the last one ended",
+            "has no meaning for this source: each run continues where the last one ended",
             remedy="remove [incremental]",
         )
     if (

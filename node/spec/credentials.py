@@ -14,12 +14,12 @@ _NAME = re.compile(
 
 
 def is_credential(name: str) -> bool:
-    """Whether a header or parameter of this name usually holds one."""
+    """Whether a header or parameter of this name usually holds a credential."""
     return _NAME.fullmatch(name) is not None
 
 
 def warnings(spec: TaskSpec) -> list[str]:
-    """One for each credential, with its place and the remedy."""
+    """One warning for each credential, with its place and the remedy."""
     found = [*_credentials(spec.source, "source")]
     for name, tables in (("sink", spec.sink), ("transform", spec.transform)):
         for table in tables:

@@ -44,7 +44,7 @@ decode_brief = msgspec.json.Decoder(Brief).decode
 _decode = msgspec.json.Decoder(TaskSpec).decode
 
 REMEMBERED = 256
-"""Specs that stay decoded. That is enough for the submits that wait for a disk at the same time."""
+"""Number of decoded specs that are cached. That is enough for the submits that wait for a disk at the same time."""
 LARGE = 8192
 """Bytes. A larger spec is decoded each time, because it may take thirty times its size in memory."""
 _recent = OrderedDict[bytes, TaskSpec]()
@@ -56,7 +56,7 @@ def decode_spec(raw: bytes) -> TaskSpec:
 
 
 def remember(raw: bytes, checked: TaskSpec) -> None:
-    """Let `decode_spec` answer with what the check has decoded. Options are sorted as they are in `raw`."""
+    """Cache the checked spec for `decode_spec`. Options are sorted as they are in `raw`."""
     if b"null" not in raw:  # it may stand for nan or inf
         tables = {"source": checked.source, "sink": checked.sink, "transform": checked.transform}
         fields = msgspec.structs.asdict(checked) | msgspec.to_builtins(tables, order="deterministic")
@@ -74,7 +74,7 @@ def _keep(raw: bytes, spec: TaskSpec) -> TaskSpec:
 
 
 def bulk_kind(specs: list[bytes]) -> Kind | None:
-    """The kind of all these tasks. None if they differ, or if a steward must look after one of them by itself."""
+    """The kind of all these tasks. None if they differ, or if a steward must handle one of them individually."""
     if not specs or not _alike(specs):
         return None
     spec, text = decode_spec(specs[0]), b"".join(specs)

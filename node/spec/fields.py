@@ -10,7 +10,7 @@ from plugins.options import decode
 Origin = Callable[[Any, str], str]
 
 NEEDED = ("key", "partition", "columns")
-"""The options of sinks that name fields. In `partition` a part of a time may follow."""
+"""The options of sinks that name fields. In `partition`, a time unit may follow the name."""
 
 
 class Step(NamedTuple):
@@ -21,7 +21,7 @@ class Step(NamedTuple):
 
 
 def step(plugin: type[Any], table: PluginTable) -> Step:
-    """`table`: a transform without mistakes."""
+    """`table`: a transform without errors."""
     options = decode(plugin.Options, {key: value for key, value in table.items() if key != "plugin"})
     return Step(options, getattr(plugin, "origin", None))
 

@@ -1,4 +1,4 @@
-"""Which folders and secrets the tasks of an isolated tenant may use. The check of a task and its run both ask here.
+"""Which folders and secrets the tasks of an isolated tenant may use. Used both to check a task and to run it.
 
 Every tenant that an admin has created is isolated, except `default`. The check writes `isolated = true` into its tasks.
 So a node that has not heard of the tenant yet cannot mistake them for tasks that may use everything.
@@ -17,7 +17,7 @@ DEFAULT = "default"
 
 
 def own_folder(tenant: str) -> str:
-    """Relative to the default root of the node."""
+    """The tenant's folder, relative to the node's default root."""
     return f"tenants/{tenant}"
 
 
@@ -38,7 +38,7 @@ def may_use_secret(tenant: str, policy: TenantPolicy, name: str) -> bool:
 
 
 def context_for(tenant: str, policy: TenantPolicy, context: SpecContext) -> SpecContext:
-    """Without what belongs to others, so that no error names it."""
+    """The context without other tenants' roots and secrets, so that no error names them."""
     secrets = frozenset(name for name in context.secrets if may_use_secret(tenant, policy, name))
     return msgspec.structs.replace(
         context,

@@ -1,4 +1,4 @@
-"""What the bodies of requests share, and what a check needs to know of the mesh."""
+"""The base class of request bodies, and what a check needs to know about the mesh."""
 
 from collections.abc import Mapping, Sequence
 
@@ -25,11 +25,11 @@ class SpecContext(msgspec.Struct, kw_only=True):
     nodes: frozenset[str]
     """Ids and names of the members."""
     replicas: int
-    """Live members, at most 3."""
+    """The number of live members, at most `state.replicas`."""
     regions: frozenset[str] = frozenset()
     """Regions of all members, dead ones included. If given, a task may name only these."""
     voters: int = 1
-    """Replicas of a slot in this region that vote on its lease, dead ones included; at most 3."""
+    """Replicas of a slot in this region that vote on its lease, dead ones included."""
     voters_in: Mapping[str, int] = {}
     """The same for each region."""
     tenant: str | None = None

@@ -45,8 +45,7 @@ KINDS = {"source": "collector", "sink": "sink", "transform": "transform"}
 class PluginChecker:
     """Checks the tables of sources, sinks and transforms.
 
-    `placed`: the task says where it runs. That may be another node, so missing roots and files are no errors
-    here.
+    `placed`: the task says where it runs. That may be another node, so missing roots and files are not errors here.
     """
 
     registry: Registry
@@ -88,7 +87,7 @@ class PluginChecker:
         return plugin
 
     def check_source(self, table: Any, mode: str, problems: Problems, *, placed: bool) -> type[Any] | None:
-        """As `check`, and whether the source collects in this mode."""
+        """Like `check`, and also check that the source supports this mode."""
         plugin = self.check("source", table, "/source", problems, placed=placed)
         if plugin is None:
             return None
@@ -289,8 +288,8 @@ def _check_sink_keys(
 ) -> None:
     """Check `key` and `mode` of a sink.
 
-    The mode is stored unless it is append. In a full run append is stored too if the task says so, because without a
-    mode the run replaces the one before.
+    The mode is stored unless it is append. For a full run, an explicit append is stored too, because without a mode the
+    run replaces the previous one.
     """
     key, modes = table.get("key"), modes_of("sink", plugin)
     if key is not None and not (

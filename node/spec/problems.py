@@ -1,4 +1,4 @@
-"""Collects the mistakes in a task, each with its JSON pointer, and suggests the nearest known word.
+"""Collects the errors in a task, each with its JSON pointer, and suggests the nearest known word.
 
 Values of secrets are never repeated.
 """
@@ -19,7 +19,7 @@ _USERINFO = re.compile(r"(?<=://)[^/@\s]+(?=@)")
 
 
 class InvalidSpec(Exception):
-    """The task was refused and nothing was changed. `items`: every mistake, at least one."""
+    """The task was refused and nothing was changed. `items`: every error, at least one."""
 
     def __init__(self, items: list[ProblemItem]) -> None:
         super().__init__("; ".join(f"{item.pointer or '/'}: {item.message}" for item in items))
@@ -54,7 +54,7 @@ def kind(value: Any) -> str:
 
 
 class Problems:
-    """The first MOST mistakes of one task, in the order in which they were found."""
+    """The first MOST errors of one task, in the order in which they were found."""
 
     def __init__(self) -> None:
         self.items: list[ProblemItem] = []
@@ -97,7 +97,7 @@ class Problems:
         self.add(f"{pointer}/{escape(key)}", f"unknown key {shown(key)!r}", allowed=known, remedy=remedy)
 
     def has_error_at(self, pointer: str) -> bool:
-        """Whether a mistake at or below `pointer` was already reported."""
+        """Whether an error at or below `pointer` was already reported."""
         if not self.items:
             return False
         return any(item.pointer == pointer or item.pointer.startswith(pointer + "/") for item in self.items)

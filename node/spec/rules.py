@@ -1,6 +1,6 @@
 """Checks the rules that involve several fields of a task, or the mesh.
 
-A rule replaces bounds by their canonical form, instants in UTC. Fields with a reported mistake are skipped.
+A rule replaces bounds by their canonical form, instants in UTC. Fields with a reported error are skipped.
 """
 
 from collections.abc import Callable

@@ -21,12 +21,12 @@ from node.spec.units import duration
 SCHEDULE_FORM = 'five-field cron such as "*/5 * * * *", or "every 5m"'
 EVERY = "every "
 MIN_INTERVAL = 1.0
-"""Seconds. Runs take longer than a shorter interval."""
+"""Seconds. A shorter interval would be less than a run takes."""
 MAX_INTERVAL = 366 * 86400.0
 """Seconds. Use cron beyond a year; the limit also keeps the arithmetic within datetime's range."""
 
 RESERVE = 1.5
-"""Times the high end of a prediction, because one run in ten takes longer than that. See `make bench-scheduling`."""
+"""Factor on a prediction's high end, because one run in ten takes longer than that. See `make bench-scheduling`."""
 
 REMEMBERED = 4096
 """Schedules whose next instant is cached. Many tasks share a schedule, and each asks every minute."""
@@ -87,7 +87,7 @@ def next_instant(schedule: str, timezone: str, after: datetime) -> datetime:
 
 
 def start_delay(spec: TaskSpec, task: object, seconds: Band | None = None) -> int:
-    """The task's part of `spread`, in seconds. Its name decides the part, or else its id.
+    """The task's delay within `spread`, in seconds. It is derived from the task's name, or else its id.
 
     A deadline narrows the spread, so that a run of the predicted `seconds` ends in time.
     """

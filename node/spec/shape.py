@@ -1,6 +1,6 @@
 """Recognises tasks of one shape: they differ only in the options of their source.
 
-Most tasks of a bulk submit have one shape. What was found out about the first of them holds for the others.
+Most tasks of a bulk submit have one shape. The results of checking the first one hold for the others.
 """
 
 from typing import Any
@@ -18,14 +18,14 @@ class Shape:
     """`text`: a valid task as JSON. `collector`: the class of its source."""
 
     def __init__(self, text: bytes, collector: type[Any]) -> None:
-        self._rest = _sections(text)  # compared as text, because Python takes 1, 1.0 and true for equal
+        self._rest = _sections(text)  # compared as text, because Python treats 1, 1.0 and true as equal
         self._plugin = _table(self._rest.pop("source"))["plugin"]
         self._convert = converter(collector.Options)
 
     def source_of(self, text: bytes) -> tuple[PluginTable, Any] | None:
         """The source of a task, as a table and as the plugin's options. Secrets in them are names.
 
-        None if the task has another shape, or any mistake.
+        None if the task has another shape, or any error.
         """
         try:
             rest = _sections(text)

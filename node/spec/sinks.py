@@ -1,7 +1,7 @@
 """Splits a task with `sinks` into one task for each of them, named NAME.SINK.
 
-So each sink has its own position, retries and dead letters, and goes on while another one is down. The price is that
-each reads the source by itself. A task with a list of sinks reads it once, but its run needs all of them.
+So each sink has its own position, retries and dead letters, and continues while another one is down. The price is that
+each reads the source separately. A task with a list of sinks reads it once, but its run needs all of them.
 """
 
 from typing import Any

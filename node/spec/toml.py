@@ -29,7 +29,7 @@ def parse_toml(text: bytes) -> Any:
 def plain(value: Any) -> Any:
     """`value` with JSON types only. Instants become RFC 3339 in UTC; dates and local times keep their text.
 
-    Raises ValueError if there are too many values: nested aliases of YAML can make billions of a few lines.
+    Raises ValueError if there are too many values: nested YAML aliases can expand a few lines to billions.
     """
     return _plain(value, iter(range(MOST)))
 

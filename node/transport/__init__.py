@@ -3,7 +3,7 @@
     base.py      `Transport`, the contract of every plane; how a receiving socket is read on an asyncio loop
     plane.py     a plane over ZeroMQ with CURVE
     memory.py    a plane within one process, for tests
-    gate.py      decides which keys may connect; checks at startup that strangers are refused
+    gate.py      decides which keys may connect; checks at startup that outsiders are refused
     backoff.py   decides when to retry something that failed
 
 Theory of operation. A *plane* carries whole messages between members. It has two ROUTER sockets: one binds and only

@@ -41,7 +41,7 @@ class CannotBind(Exception):
 
 
 class TooLarge(ValueError):
-    """A payload is larger than the plane allows. This is a mistake of the caller; nothing was sent."""
+    """A payload is larger than the plane allows. This is the caller's fault; nothing was sent."""
 
 
 class Transport(Protocol):

@@ -1,6 +1,6 @@
 """Bridges to other programs: Singer taps and targets, Airbyte sources, and programs that print or read JSON lines.
 
-A task only names a program. Its command stands in `[exec]` of node.toml, so no task can run a command of its own.
+A task only names a program. Its command is set in `[exec]` of node.toml, so no task can run a command of its own.
 
     process  runs a program, and ends it with its shard
     source   turns the records and states that a program prints into batches

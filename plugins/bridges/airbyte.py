@@ -1,7 +1,7 @@
 """Airbyte sources: a manifest that airbyte-cdk runs, or any other program that speaks the Airbyte protocol.
 
-Airbyte has a state for each stream. The state of the shard is the last one of each. A stream without a cursor has none
-here: with it, the next run would take the stream for finished.
+Airbyte has a state for each stream. The shard's state holds the latest state of each stream. Streams without a cursor
+are left out, or the next run would treat them as finished.
 """
 
 from typing import Annotated, Any
@@ -15,7 +15,7 @@ from plugins.options import InvalidOption, about
 class AirbyteOptions(CatalogOptions, kw_only=True):
     manifest: Annotated[
         str,
-        about("The manifest, below a root. A connector that is a program has none.", "connectors/shop.yaml"),
+        about("The manifest, below a root. A standalone connector needs none.", "connectors/shop.yaml"),
     ] = ""
 
     def __post_init__(self) -> None:
@@ -95,7 +95,7 @@ class AirbyteSource(CatalogSource):
 
 
 def _report(message: Record, process: Process) -> None:
-    """Take a log line or an error of the connector. The first error counts, because the last one only sums up."""
+    """Handle a log line or an error from the connector. Keeps the first error, because the last is only a summary."""
     match message:
         case {"type": "LOG", "log": {"level": level, "message": text}}:
             process.note(f"{level} {text}")

@@ -1,4 +1,4 @@
-"""Any program that prints or reads one JSON object a line."""
+"""Any program that prints or reads one JSON object per line."""
 
 from typing import Annotated, Any
 
@@ -11,7 +11,7 @@ from plugins.options import about
 
 CONFIG = {"COLLECT_CONFIG_FILE": "config.json"}
 LARGEST_CURSOR = 127 << 10
-"""Bytes. Linux starts no program with a variable of 128 KiB."""
+"""Bytes. Linux refuses to start a program with an environment variable of 128 KiB."""
 
 
 class ExecOptions(ProgramOptions, kw_only=True):

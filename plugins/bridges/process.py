@@ -1,7 +1,7 @@
 """Runs a program that `[exec]` allows, and ends it with its shard.
 
-The program leads a process group of its own. Beside it runs a guard: a shell that waits for the end of a pipe from this
-process, then kills the group and removes its temporary files. So nothing is left, even if this process is killed.
+The program leads a process group of its own. A guard runs alongside it: a shell that waits for the end of a pipe from
+this process, then kills the group and removes its temporary files. So nothing is left, even if this process is killed.
 """
 
 import asyncio
@@ -22,14 +22,14 @@ from plugins.digits import to_json
 from plugins.options import AnySecret, about
 
 CHUNK = 1 << 20
-"""Bytes. If twice as many are unread, the program waits."""
+"""Bytes per read. The program blocks once twice this amount is unread."""
 LONGEST_LINE = 64 << 20
 LINGER = 5.0
 """Seconds to wait for more output after a program has ended. A child, such as `tee`, may still pass some on."""
 LOGGED = 20
-"""Warnings and errors of one process that go to the node's log. All are counted."""
+"""The most warnings and errors of one process that go to the node's log. All are counted."""
 INHERITED = re.compile(r"HOME|LANG|LC_\w+|TZ|SSL_CERT_\w+|REQUESTS_CA_BUNDLE|(?i:(https?|no)_proxy)")
-"""The variables of the node that a program gets. Others may hold secrets."""
+"""The node's environment variables that a program inherits. Others may hold secrets."""
 
 _GUARD = 'trap "" INT TERM; read group; read _; [ "$group" ] && kill -s KILL -- "-$group"; rm -rf -- "$0"'
 _LEVEL = re.compile(r"\b(?:(WARN(?:ING)?)|ERROR|CRITICAL|FATAL)\b")
@@ -46,7 +46,7 @@ class ProgramOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         about("The settings of the program.", {"user": "reader", "password": {"secret": "SHOP_DB"}}),
     ] = {}
     timeout: Annotated[
-        float, about("End the program if it prints nothing for so many seconds.", 600, gt=0)
+        float, about("End the program if it prints nothing for this many seconds.", 600, gt=0)
     ] = 3600.0
 
 
@@ -121,7 +121,7 @@ class Process:
         self._check()
 
     def note(self, line: str) -> None:
-        """Take a line of the program's log."""
+        """Handle a line of the program's log."""
         if counter := _COUNTER.search(line[:1000]):
             self.count(counter[1], int(counter[2]))
         elif line.strip() and "METRIC: " not in line:
@@ -181,9 +181,9 @@ class Process:
         return chunk
 
     async def _chunk(self) -> bytes:
-        """Empty: the output is closed, or only a silent child of the ended program keeps it open.
+        """Returns no bytes if the output is closed, or if the program has ended and a silent child keeps it open.
 
-        The wait has several steps, because one step can expire on a busy event loop although output is there.
+        The wait has several steps, because one step can expire on a busy event loop although output is available.
         """
         left = steps = 5
         while left:
@@ -235,7 +235,7 @@ def _guard(folder: Path) -> "subprocess.Popen[bytes]":
 
 
 async def _end(started: Sequence["subprocess.Popen[bytes]"]) -> None:
-    """Let the guard, which is the first, do its work."""
+    """Let the guard, the first process in `started`, clean up."""
     assert started[0].stdin is not None
     started[0].stdin.close()
     while any(process.poll() is None for process in started):

@@ -146,7 +146,7 @@ def _select(entry: Record) -> None:
 
 class TargetOptions(ProgramSinkOptions, kw_only=True):
     stream: Annotated[
-        str, about("The name of the stream. By default that of the source, or `records`.", "orders")
+        str, about("The name of the stream. By default the source's name for it, or `records`.", "orders")
     ] = ""
     properties: Annotated[
         dict[str, dict[str, Any]],
@@ -168,7 +168,7 @@ class TargetSink(ProgramSink):
         self._types: defaultdict[str, defaultdict[str, set[type]]] = defaultdict(lambda: defaultdict(set))
         """Stream -> field -> the types of its values so far."""
         self._kinds: defaultdict[str, dict[str, str]] = defaultdict(dict)
-        """Stream -> field -> the type that the source has told."""
+        """Stream -> field -> the type that the source reported."""
 
     async def write(self, batch: Batch) -> None:
         stream = self.context.options.stream or batch.stream or "records"

@@ -3,7 +3,7 @@
 Most programs confirm nothing until their input ends. So the records wait in a temporary file, and each commit runs the
 program once. They count as stored when it has ended with status 0.
 
-A program cannot store positions, so the shard continues where its last report was.
+A program cannot store positions, so the shard continues from its last reported position.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ class ProgramSinkOptions(ProgramOptions, kw_only=True):
     appends: Annotated[
         bool,
         about(
-            "The program keeps what its earlier starts have stored. If not, `config` must use `{part}`.", True
+            "The program keeps the records from its earlier starts. If not, `config` must use `{part}`.", True
         ),
     ] = False
 
@@ -41,7 +41,7 @@ class ProgramSinkOptions(ProgramOptions, kw_only=True):
 
 
 class ProgramSink:
-    """What all bridges to a sink share. A protocol adds `write` and `call`."""
+    """The base class of all sink bridges. A protocol adds `write` and `call`."""
 
     effect = Effect.AT_LEAST_ONCE
 

@@ -1,8 +1,8 @@
 """Turns the records and states that a program prints into batches.
 
 A state is part of the position, so a sink stores it only together with all records before it. After an interruption the
-program starts from the stored state. It then prints the records again that came after that state. The position has
-their number and their digest: if they are the same, they are skipped. If they differ, the program starts once more and
+program starts from the stored state. It then repeats the records that came after that state. The position holds their
+count and digest. If both match, the repeated records are skipped. If they differ, the program starts once more and
 nothing is skipped. So no record is lost, and a program that repeats itself exactly gives each record once.
 """
 
@@ -37,9 +37,9 @@ from plugins.options import about
 LARGEST_STATE = 256 << 10
 """Bytes. A state is part of a fact, and no fact may be larger than 1 MiB."""
 NEAR = 10.0
-"""Seconds after `warm` within which its run starts."""
+"""The run starts within this many seconds after `warm`."""
 _SORTED = msgspec.json.Encoder(order="deterministic")
-"""Some taps print the fields in another order at each start."""
+"""Some taps print the fields in a different order at each start."""
 _EXACTLY = msgspec.json.Decoder(float_hook=exact)
 _KINDS = {"integer": "integer", "number": "number", "boolean": "boolean", "object": "json", "array": "json"}
 _FORMATS = {"date-time": "timestamp", "date": "date"}
@@ -55,7 +55,7 @@ class State(NamedTuple):
 
 
 class Checkpoint(msgspec.Struct, array_like=True):
-    """A position. `batch`: counts the batches. `state`: as JSON. `rows`, `digest`: of what came after the state."""
+    """A position. `batch`: counts the batches. `state`: as JSON. `rows`, `digest`: cover the rows after the state."""
 
     batch: int = 0
     state: str = "null"
@@ -65,7 +65,7 @@ class Checkpoint(msgspec.Struct, array_like=True):
 
 
 class _Batcher:
-    """Cuts the output of one process into batches. `skip`: how many rows must still come that are stored already."""
+    """Cuts the output of one process into batches. `skip`: how many of the coming rows are already stored."""
 
     def __init__(self, context: CollectContext, at: Checkpoint) -> None:
         self._position, self._size = context.resume, context.batch_records
@@ -127,9 +127,9 @@ class _Batcher:
 
 
 class ProgramSource:
-    """What all bridges to a source share. A protocol adds `call` and `understand`.
+    """The base class of all source bridges. A protocol adds `call` and `understand`.
 
-    `fields`: stream -> field -> type, as far as the program has told them.
+    `fields`: stream -> field -> type, as far as the program has reported them.
     """
 
     modes = frozenset({"full", "incremental"})
@@ -197,7 +197,7 @@ class CatalogOptions(ProgramOptions, kw_only=True):
     catalog_ttl: Annotated[
         float,
         about(
-            "Seconds for which the catalog is cached. Runs start sooner, but miss new fields for so long.",
+            "Seconds to cache the catalog. Runs start sooner, but may miss new fields for that long.",
             3600,
             ge=0,
         ),
@@ -221,7 +221,7 @@ class CatalogSource(ProgramSource):
         return [self.describe(entry) for entry in await self.catalog()]
 
     async def warm(self) -> None:
-        """Discovery is one of the two starts of a run. The other cannot be early, because it reads records."""
+        """A run starts the program twice. Only discovery can happen early, because the second start reads records."""
         if self.options.catalog_ttl:
             await self.catalog()
         else:
@@ -287,7 +287,7 @@ def read(line: bytes) -> Record | Rejected:
 
 
 def stray(line: Rejected, process: Process) -> Row | None:
-    """A line that is no message of a protocol. A damaged message becomes a dead letter; other text is a log line."""
+    """Handle a line outside the protocol. A damaged message becomes a dead letter; other text is a log line."""
     if line.raw.lstrip().startswith("{") or '"RECORD"' in line.raw:
         return Row("", line)
     process.note(line.raw)

@@ -8,7 +8,7 @@
     source       what all collectors share: planning shards, resuming from a position
     dialect      how a CSV file is written: the options, and what its first lines show
     csv_reader   reads the records of CSV files
-    line_source  what the collectors share whose records are lines
+    line_source  what all line-based collectors share
     casts        turns texts into numbers, dates and other types
     places       finds the files of a path, and the members of zip archives
     packing      detects how a file is compressed
@@ -25,10 +25,10 @@
     manifest     decides which runs are the published result
     store        where sinks write: a folder below a root
     address      what a path names: files below a root, a bucket, a URL
-    bucket       finds and reads the files of a bucket of S3
+    bucket       finds and reads the files of an S3 bucket
     bucket_store where sinks write in a bucket
-    web          reads a file behind a URL
-    ranged       reads a file of another host in blocks
+    web          reads a file at a URL
+    ranged       reads a remote file in blocks
 
 Reading. `places` turns a path into units: plain files, compressed files, zip members. `source` cuts units into shards
 between records. The first batch of a shard starts at the position to resume from; None is the start of the shard.

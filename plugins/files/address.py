@@ -1,4 +1,4 @@
-"""What the path of a file plugin names: files below a root, in a bucket, or behind a URL."""
+"""What the path of a file plugin names: files below a root, in a bucket, or at a URL."""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,4 @@
-"""Buckets of S3 and of stores that speak its protocol: a place for sources. Needs the extra `s3`."""
+"""Reads source files from S3 and S3-compatible stores. Needs the extra `s3`."""
 
 import contextlib
 import re
@@ -28,7 +28,7 @@ _STATUS = re.compile(r"status code: (?P<status>\d+)")
 
 
 class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """How to reach the bucket, if `path` is one such as `s3://bucket/folder`."""
+    """How to reach the bucket, if `path` has the form `s3://bucket/folder`."""
 
     endpoint: Annotated[
         str, about("The URL of the store, if it is not Amazon's.", "https://s3.example.org")
@@ -37,7 +37,7 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     access_key: Annotated[
         MaybeSecret, about("The id of the access key. Without one the bucket must be public.", "AKIA0123")
     ] = ""
-    secret_key: Annotated[Secret, about("The access key.", {"secret": "S3_KEY"})] = ""
+    secret_key: Annotated[Secret, about("The secret access key.", {"secret": "S3_KEY"})] = ""
 
     def __post_init__(self) -> None:
         if self.endpoint and urlsplit(self.endpoint).scheme not in ("http", "https"):
@@ -54,7 +54,8 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 async def check_network(context: PluginContext, options: S3) -> str:
     """The checked address of a store without TLS. Raises Permanent if the node may not connect to the store.
 
-    With TLS it is "": obstore cannot take an address apart from the name, and the certificate proves the server.
+    With TLS it returns "": obstore cannot connect to an address separately from the host name, and the certificate
+    authenticates the server.
     """
     parts = urlsplit(options.url)
     if parts.scheme == "http":
@@ -67,7 +68,7 @@ async def check_network(context: PluginContext, options: S3) -> str:
 def _only(url: str, address: str) -> "ClientConfig":
     """Options that keep all requests at this store.
 
-    obstore follows every redirect, also to a refused address, and has no option against that. So the store becomes the
+    obstore follows every redirect, even to a refused address, and has no option to stop that. So the store becomes the
     proxy for all other hosts. A proxy from the environment stays, and must guard the network itself.
     """
     from urllib.request import getproxies, proxy_bypass
@@ -87,7 +88,7 @@ def _only(url: str, address: str) -> "ClientConfig":
 
 
 class Bucket:
-    """A connection. `name`: the bucket. `store`: what the functions of obstore want."""
+    """A connection. `name`: the bucket. `store`: the handle that obstore's functions take."""
 
     def __init__(self, path: str, options: S3, address: str) -> None:
         from obstore.store import S3Store
@@ -96,7 +97,7 @@ class Bucket:
         self._options = options
         keys: dict[str, Any] = {"skip_signature": True}
         if options.access_key:
-            # as a provider, because else AWS_SESSION_TOKEN in the node's environment would go along
+            # use a provider, or AWS_SESSION_TOKEN from the node's environment would be sent too
             found = {
                 "access_key_id": options.access_key,
                 "secret_access_key": options.secret_key,
@@ -104,7 +105,7 @@ class Bucket:
                 "expires_at": None,
             }
             keys = {"credential_provider": lambda: found}
-        keys["aws_endpoint_url_s3"] = options.url  # the variable of this name counts more than `endpoint`
+        keys["aws_endpoint_url_s3"] = options.url  # the variable of this name overrides `endpoint`
         self.store = S3Store(
             self.name,
             endpoint=options.url,

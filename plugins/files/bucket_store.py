@@ -1,7 +1,7 @@
-"""Where file sinks write in a bucket. Objects appear whole, and of several creators of a name exactly one succeeds.
+"""Where file sinks write in a bucket. Objects appear atomically. If writers race to create a name, exactly one wins.
 
-Requests take their time, so `look` lists everything at once, and commit records are kept in memory once they are read:
-they are read only once. A folder exists if it has an object; `make_folder` creates one with the name MARK.
+Requests are slow, so `look` lists everything at once, and commit records are read once and then kept in memory. A
+folder exists if it has an object; `make_folder` creates one with the name MARK.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ CHUNK = 8 << 20
 
 
 class Listing:
-    """The files of all folders, with their bytes."""
+    """The files of all folders, with their sizes."""
 
     def __init__(self, found: Mapping[str, int]) -> None:
         self.sizes: dict[str, int] = {}
@@ -203,7 +203,7 @@ class BucketStore:
         return files, {path.rpartition("/")[2] for path in found["common_prefixes"]}
 
     def _list(self, folder: str) -> dict[str, int]:
-        """The files in a folder and in those below it, with their bytes."""
+        """The files in a folder and in its subfolders, with their sizes."""
         import obstore
 
         above = (self._prefix + folder).rstrip("/")
@@ -213,7 +213,7 @@ class BucketStore:
 
 
 class NewObject:
-    """An object that is being written, in a file of this host until it is finished."""
+    """An object that is being written. It stays in a local file until it is finished."""
 
     def __init__(self, store: BucketStore, name: str) -> None:
         self._store, self._name = store, name

@@ -35,7 +35,7 @@ class Cast(NamedTuple):
     many: Callable[[Sequence[str]], list[Any]] | None = None
 
     def column(self, texts: Sequence[str | None]) -> tuple[list[Any], bool]:
-        """The values, and whether all texts have one. A text without a value gives a ValueError in its place.
+        """The values, and whether all texts converted. A text that does not convert gives a ValueError in its place.
 
         An empty text is null.
         """
@@ -89,7 +89,7 @@ def cast(kind: Type, layout: formats.Layout) -> Cast:
 def kind_of(values: Iterable[Any]) -> str:
     """The type in which all these values fit, and how they are written if not in standard form.
 
-    Texts count as what they say, but `007` is no number.
+    Text is typed by its content, but `007` is not a number.
     """
     found = [value for value in values if value is not None and value != ""]
     kinds = {_KINDS.get(type(value), "text") for value in found}

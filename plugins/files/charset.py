@@ -11,7 +11,7 @@ from typing import IO, Any
 
 UTF8 = "utf-8"
 _ASCII = bytes(range(128))
-_MARKS = (  # UTF-32 first, because its mark begins with that of UTF-16
+_MARKS = (  # UTF-32 first, because its mark begins with the UTF-16 mark
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -39,7 +39,7 @@ def is_text(encoding: str) -> bool:
 def wide(encoding: str, first: bytes) -> str:
     """The encoding of a text that must be recoded before it is cut into lines; "" if there is no need.
 
-    `first`: the first bytes. A byte order mark counts more than `encoding`.
+    `first`: the first bytes. A byte order mark overrides `encoding`.
     """
     for mark, name in _MARKS:
         if first.startswith(mark):
@@ -49,7 +49,7 @@ def wide(encoding: str, first: bytes) -> str:
 
 @functools.lru_cache(maxsize=64)
 def _holds_ascii(encoding: str) -> bool:
-    """Whether an ASCII byte always is that character. In ISO 2022 it is not, after an escape character."""
+    """Whether an ASCII byte always means that character. In ISO 2022 an escape character changes its meaning."""
     try:
         return _ASCII.decode(encoding) == _ASCII.decode("ascii") and b"\x1b" not in "\u65e5\uac00".encode(
             encoding, "ignore"

@@ -4,9 +4,9 @@
     <folder>/_commits/<run>/@run               the run was opened
     <folder>/_commits/<run>/@published=<hash>  finished shards of the run. A run may have several markers; they add up
 
-A commit record is created once, under the name of the position it starts from. So of two writers at the same position
-exactly one commits. The chain of a shard starts at null. Each record's `to` names the next record, and the last `to`
-is the shard's position.
+A commit record is created once, under the name of the position it starts from. So if two writers are at the same
+position, exactly one commits. The chain of a shard starts at null. Each record's `to` names the next record, and the
+last `to` is the shard's position.
 
 A *seal* is a record without `to`. Publishing a run puts a seal at the end of each chain. A sealed chain never
 grows.
@@ -215,7 +215,7 @@ def runs(store: Store) -> list[Opened]:
 
 
 def openings(store: Store) -> list[Opened | None]:
-    """The same, with None for each run that has no chain, such as a published run without shards."""
+    """Like `runs`, but with None for each run that has no chain, such as a published run without shards."""
     return [_load(store, f"{COMMITS}/{run}/{OPENED}", Opened) for run in store.folders(COMMITS)]
 
 

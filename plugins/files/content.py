@@ -21,7 +21,7 @@ _BINARY = {
 
 
 def refuse(head: bytes, name: str, wanted: str) -> None:
-    """Raises Permanent if a file that begins with these bytes surely is not in the format `wanted`."""
+    """Raises Permanent if a file that begins with these bytes is clearly not in the format `wanted`."""
     found = next((what for mark, what in _BINARY.items() if head.startswith(mark)), None)
     if found is None and _PAGE.match(head):
         found = "a web page or XML; perhaps the address asks for a login now"

@@ -115,7 +115,7 @@ class CsvSinkOptions(FileSinkOptions, kw_only=True, forbid_unknown_fields=True):
 
 
 class CsvSink(FileSink):
-    """CSV files, or one of them."""
+    """A folder of CSV files, or a single file."""
 
     Options = CsvSinkOptions
     format = "csv"
@@ -182,7 +182,7 @@ class CsvSink(FileSink):
         return found
 
     def _header(self, name: str) -> tuple[list[str], bytes]:
-        """The columns of a part, and the bytes that name them."""
+        """The columns of a part, and the bytes of its header."""
         with self._store.open(name) as part:
             header = part.readline()
             while header.count(b'"') % 2 and (line := part.readline()):  # names may hold line ends

@@ -1,7 +1,7 @@
 """Reads the records of CSV files.
 
-Record borders are found by parsing, so line ends within quotes never cut a record. If a quote is never closed, or
-text follows it, one line becomes a dead letter: the reader goes on below the line in which the record began.
+Record borders are found by parsing, so line ends within quotes never cut a record. If a quote is never closed, or text
+follows it, the first line of the record becomes a dead letter. The reader continues with the next line.
 """
 
 import contextlib
@@ -25,9 +25,9 @@ from plugins.files.source import SAMPLE, Choose, Chunk, Reader
 from plugins.selection import check_field, layout_of
 
 WIDEST = 1 << 24
-"""Characters of one field. A longer one means that a quote was never closed."""
+"""The most characters in one field. A longer one means that a quote was never closed."""
 MOST_REREAD = 1 << 32
-"""Characters that stray quotes may make a reader parse again. With more, it gives up."""
+"""A reader gives up once stray quotes have made it parse more than this many characters again."""
 EXTRA = "_extra"
 """The field in which a dead letter keeps the values beyond the last column."""
 SAMPLE_SIZE = 1 << 20
@@ -167,7 +167,7 @@ class CsvReader(Reader):
         return header, columns
 
     def _sample(self) -> list[list[str]]:
-        """The first rows. The next to be pulled is the first again."""
+        """Peek at the first rows without consuming them."""
         self._text.mark()
         rows: list[list[str]] = []
         size = 0
@@ -235,7 +235,7 @@ class CsvReader(Reader):
     # ---- records
 
     def _pull(self, count: int) -> tuple[list[list[str]], str]:
-        """Up to `count` raw rows, and why the line after them is no record; "" if it is. That line is consumed."""
+        """Up to `count` raw rows, and the error in the line after them, or "". A bad line is consumed."""
         self._text.mark()
         rows: list[list[str]] = []
         error = ""
@@ -260,7 +260,7 @@ class CsvReader(Reader):
         return rows, error
 
     def _cut_at_comment(self, rows: list[list[str]]) -> str:
-        """A quote in a comment may take the lines below it. Cut the rows before such a comment."""
+        """A quote in a comment may swallow the lines below it. Cut the rows before such a comment."""
         for index, row in enumerate(rows):
             if row and self._is_comment(row[0]) and any("\n" in value for value in row):
                 del rows[index:]
@@ -310,7 +310,7 @@ class CsvReader(Reader):
         chunk.records += records_of(columns, good, structs=self.structs)
 
     def _fitted(self, row: list[Any], chunk: Chunk) -> list[Any] | None:
-        """The row with as many fields as there are columns. None if it is no record."""
+        """The row with as many fields as there are columns. None if it is not a record."""
         width = len(self.columns)
         if row and self._is_comment(row[0]):
             chunk.ignore("a comment")
@@ -364,5 +364,5 @@ class CsvReader(Reader):
 
 
 def _readable(text: str) -> str:
-    """The text with a sign in the place of bytes that did not decode."""
+    """The text with a replacement character for bytes that did not decode."""
     return _UNDECODED.sub("\ufffd", text)

@@ -1,4 +1,4 @@
-"""How a CSV file is written: the options that say so, and what its first lines show.
+"""How a CSV file is written: the options, and what can be detected from its first lines.
 
 A header that does not fit the rows below it is refused with the likely cause, before anything is published.
 """
@@ -17,12 +17,12 @@ from plugins.files.source import FileOptions
 from plugins.options import InvalidOption, about
 
 HEAD = 1 << 16
-"""Bytes of a file that are looked at."""
+"""Bytes examined at the start of a file."""
 DELIMITERS = ",;\t|"
 """In the order of preference if several fit equally well."""
 DELIMITER, NULL = "\ud800", "\ud801"
-"""Characters that no decoded text contains. While Python's CSV reader is at work, they stand for a delimiter of
-several characters, and before a null. The reader itself knows neither.
+"""Characters that no decoded text contains. During parsing, the first replaces a multi-character delimiter and the
+second marks a null. Python's CSV reader supports neither.
 """
 _ROWS = 200
 _SEP = re.compile(r'"?sep=([^\r\n"])"?\s*', re.IGNORECASE)
@@ -32,15 +32,13 @@ _SEP = re.compile(r'"?sep=([^\r\n"])"?\s*', re.IGNORECASE)
 class CsvOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
     delimiter: Annotated[
         str,
-        about(
-            "What stands between two fields, one or more characters. By default the first lines show it.", ";"
-        ),
+        about("One or more characters between two fields. By default detected from the first lines.", ";"),
     ] = ""
     quotechar: Annotated[str, about('The character around a quoted field. `""` turns quoting off.', "'")] = (
         '"'
     )
     escape: Annotated[
-        str, about("A character that takes the meaning from the next one, as MySQL and Spark write it.", "\\")
+        str, about("A character that makes the next one literal, as in files from MySQL and Spark.", "\\")
     ] = ""
     header: Annotated[
         bool | Literal["skip"],
@@ -59,7 +57,7 @@ class CsvOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
         ),
     ] = {}  # noqa: RUF012 -- the same
     encoding: Annotated[
-        str, about("The encoding of the text. A byte order mark in the file counts more.", "latin-1")
+        str, about("The encoding of the text. A byte order mark in the file overrides it.", "latin-1")
     ] = "utf-8"
     null: Annotated[list[str], about("Texts that mean null.", ["NA", ""])] = []  # noqa: RUF012 -- the same
     quoted_null: Annotated[
@@ -67,7 +65,7 @@ class CsvOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
     ] = True
     trim: Annotated[bool, about("Remove spaces around the values.", True)] = False
     fill: Annotated[bool, about("Fields that are missing at the end of a record are null.", True)] = False
-    comment: Annotated[str, about("Lines that begin with this text are no records.", "#")] = ""
+    comment: Annotated[str, about("Lines that begin with this text are skipped.", "#")] = ""
     skip_lines: Annotated[int, about("Lines above the header, such as a title.", 3, ge=0)] = 0
     skip_below_header: Annotated[int, about("Lines below the header, such as units.", 1, ge=0, le=100)] = 0
     skip_footer: Annotated[int, about("Lines at the end of the file, such as a sum.", 1, ge=0, le=1000)] = 0
@@ -96,7 +94,7 @@ class CsvOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
             if "\r" in sign or "\n" in sign or (len(sign) > 1 and name != "delimiter"):
                 raise InvalidOption(name, "is not one character", allowed="one character, not a line end")
             if sign and sign in [other for of, other in signs.items() if of != name]:
-                raise InvalidOption(name, "has two meanings", remedy="use another character")
+                raise InvalidOption(name, "is already used by another option", remedy="use another character")
 
 
 class Dialect:
@@ -156,7 +154,7 @@ def _widths(lines: Sequence[str], delimiter: str, options: CsvOptions) -> list[i
         quotechar=options.quotechar or None,
         escapechar=options.escape or None,
         quoting=csv.QUOTE_MINIMAL if options.quotechar else csv.QUOTE_NONE,
-        strict=True,  # a wrong delimiter leaves text behind a closing quote
+        strict=True,  # a wrong delimiter leaves text after a closing quote
     )
     found: list[int] = []
     with contextlib.suppress(csv.Error):

@@ -1,7 +1,7 @@
 """Takes records out of the parts of a sink. This is the only change that a commit record ever gets.
 
-The record changes first, then the part. After a crash in between, the part still has what was to be erased, so the
-same erasure finishes the work. The positions stay, so no run collects the records again.
+The record changes first, then the part. After a crash in between, the part still holds the records, so repeating the
+erasure finishes the work. The positions stay, so no run collects the records again.
 """
 
 from collections.abc import Callable
@@ -23,7 +23,7 @@ def erase_in(store: Store, chain: Chain, sift: Sift, *, plan: bool) -> int:
     for first in chain.read():
         commit = first
         for part in first.parts:
-            # A publish may rename the part between two looks. The user may have taken it away.
+            # A publish may rename the part between two checks. The user may have removed it.
             name = next(filter(store.has, (part.file, part.temp, part.file)), "")
             found = sift(name, None) if name else 0
             total += found

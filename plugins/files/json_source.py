@@ -1,7 +1,7 @@
 """Collects JSON documents: an array of objects, one object, or several documents one after the other.
 
-A document may be larger than the memory, because its elements are read one by one. Only the elements themselves, and
-what stands before the records in the document, must fit into 64 MB.
+A document may be larger than memory, because its elements are read one by one. Only the elements themselves, and
+whatever precedes the records in the document, must fit into 64 MB.
 """
 
 import codecs
@@ -31,7 +31,7 @@ _decode_exactly = json.JSONDecoder(parse_float=exact).raw_decode
 _decoder = msgspec.json.Decoder()
 _decoder_exactly = msgspec.json.Decoder(float_hook=exact)
 BLOCK = 1 << 18
-"""Bytes that are read at least."""
+"""The minimum size of a read, in bytes."""
 
 
 class JsonOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
@@ -57,7 +57,7 @@ class Document:
         self._flat = True
 
     def next(self) -> str:
-        """The next character that is no space; "" at the end."""
+        """The next character that is not whitespace; "" at the end."""
         while True:
             match = _SPACE.match(self._text, self._at)
             self._at = match.end() if match else self._at
@@ -67,7 +67,7 @@ class Document:
                 return ""
 
     def take(self, sign: str) -> None:
-        """Go behind this character. Raises Permanent if another one is next."""
+        """Consume this character. Raises Permanent if another one is next."""
         if self.next() != sign:
             raise self._damaged(f"{sign!r} is missing")
         self._at += 1
@@ -84,7 +84,7 @@ class Document:
             except RecursionError:
                 raise self._damaged("it is nested too deeply") from None
             else:
-                if end < len(self._text) or not self._fill():  # a number may go on in the next block
+                if end < len(self._text) or not self._fill():  # a number may continue in the next block
                     self._at = end
                     return found
 
@@ -93,7 +93,7 @@ class Document:
         return self._objects() or self._values(most)
 
     def _objects(self) -> list[Any]:
-        """All objects up to the last `},` at once. If that comma is within an object, the text up to it is no JSON."""
+        """All objects up to the last `},` at once. If that comma is within an object, the text up to it is not JSON."""
         end = self._text.rfind("},") + 1 if self._flat else 0
         if end <= self._at:
             return []
@@ -248,7 +248,7 @@ class JsonReader(Reader):
     def _reject(self, values: Sequence[Any], chunk: Chunk) -> None:
         for number, value in enumerate(values, self.position - len(values) + 1):
             if not isinstance(value, dict):
-                reason = f"{self._name}, record {number}: this is no object"
+                reason = f"{self._name}, record {number}: this is not an object"
                 chunk.rejected.append(Rejected(value, reason, "not-an-object"))
 
 

@@ -1,4 +1,4 @@
-"""JSON Lines files as source and sink: one JSON object a line, in UTF-8.
+"""JSON Lines files as source and sink: one JSON object per line, in UTF-8.
 
 Values keep their JSON types. A number with more digits than a float holds becomes a `decimal.Decimal`, so that it is
 written as it was read. The source skips blank lines.
@@ -22,7 +22,7 @@ from plugins.files.source import Chunk, FileOptions
 from plugins.options import about
 
 BROKEN = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-"""The errors of a line that is no record. RecursionError: it is nested too deeply."""
+"""The errors raised for a line that is not a record. RecursionError: it is nested too deeply."""
 _decoder = msgspec.json.Decoder(Record)
 _decoder_exactly = msgspec.json.Decoder(Record, float_hook=exact)
 
@@ -63,7 +63,7 @@ class JsonlCollector(LineCollector):
     suffixes = (".jsonl", ".ndjson", ".json")
 
     def _end_of_lines(self, unit: Unit) -> int:
-        """A last line without an end is whole if it is a JSON object."""
+        """A last line without a line end is complete if it is a JSON object."""
         end, whole = unit.size, super()._end_of_lines(unit)
         if whole == end or end - whole > 1 << 20:
             return whole
@@ -84,7 +84,7 @@ class JsonlSinkOptions(FileSinkOptions, kw_only=True, forbid_unknown_fields=True
 
 
 class JsonlSink(FileSink):
-    """JSON Lines files, or one of them."""
+    """A folder of JSON Lines files, or a single file."""
 
     Options = JsonlSinkOptions
     format = "jsonl"

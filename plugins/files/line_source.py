@@ -98,7 +98,7 @@ class LineReader(Reader):
                 )
 
     def _pull(self, most: int) -> tuple[bytes, int]:
-        """Some whole lines, and how many they are. None: the end."""
+        """Some whole lines, and their count. The count is 0 at the end."""
         if self._at == len(self._block):
             self._block, self._at = next(self._source, b""), 0
         block, at, sign = self._block, self._at, self.line_end

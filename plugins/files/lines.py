@@ -20,7 +20,7 @@ LONGEST = 1 << 26
 """Bytes. A longer line means that the file has another format, or is a decompression bomb."""
 
 QUIET = 60.0
-"""Seconds without a change after which a last line without an end counts as whole."""
+"""Seconds without a change after which a last line without a line end counts as complete."""
 
 BOM = b"\xef\xbb\xbf"
 
@@ -35,8 +35,8 @@ def blocks(
 ) -> Iterator[bytes]:
     """Blocks of whole lines, up to `limit` bytes from the current offset. Raises CollectError.
 
-    `first`: bytes that were read from the stream already; they count for `limit`. If the stream ends before `limit`,
-    the file has shrunk since the run was planned; that raises Permanent.
+    `first`: bytes that were read from the stream already; they count towards `limit`. If the stream ends before
+    `limit`, the file has shrunk since the run was planned; that raises Permanent.
     """
     rest: list[bytes] = []
     held = 0
@@ -100,7 +100,7 @@ def targets(first: int, last: int, wanted: int) -> list[int]:
 
 
 def cuts(first: int, inner: Iterable[int], last: int) -> list[int]:
-    """The ends of the parts, with those cuts that lie in between."""
+    """The boundaries of the parts: `first`, the cuts that lie in between, and `last`."""
     last = max(first, last)
     return [first, *sorted({cut for cut in inner if first < cut < last}), last]
 
@@ -116,9 +116,9 @@ def whole_lines(unit: Unit, end: int, now: float) -> int:
 
 
 def begin_of_line(unit: Unit, at: int) -> int:
-    """Where to read on if the bytes before `at` were read as whole lines.
+    """Where to continue reading if the bytes before `at` were read as whole lines.
 
-    If more of the last line came later, it begins there, so that the whole line is collected.
+    If the last line has grown since, reading restarts at its beginning, so that the whole line is collected.
     """
     with unit.open() as stream:
         sign = line_end_of(read_some(stream, unit.name, size=1 << 16))
@@ -146,7 +146,7 @@ def line_cuts(unit: Unit, targets: Sequence[int], end: bytes = b"\n") -> list[in
 
 
 def read_some(stream: IO[bytes], name: str, limit: int | None = None, size: int = BLOCK) -> bytes:
-    """Up to `size` bytes, and not more than `limit`. Raises CollectError; also if the stream ends before `limit`."""
+    """Up to `size` bytes, and not more than `limit`. Raises CollectError, also if the stream ends before `limit`."""
     if limit == 0:
         return b""
     try:
@@ -163,7 +163,8 @@ def read_some(stream: IO[bytes], name: str, limit: int | None = None, size: int 
 class Piece:
     """One block as text. `behind`: the bytes before it. `broken`: some bytes did not decode.
 
-    `direct`: the n-th character is the n-th byte. `known`: a character and its byte, from which `Text` counts on.
+    `direct`: the n-th character is the n-th byte. `known`: a character offset and its byte offset; `Text` counts from
+    there.
     """
 
     __slots__ = ("behind", "block", "broken", "direct", "known", "lines", "text")
@@ -180,7 +181,7 @@ class Text:
     """Decodes blocks into lines, for a CSV reader that pulls one line at a time.
 
     `offset` is the byte offset after the last line pulled. Bytes that do not decode become lone surrogates (PEP 383).
-    `mark` and `back` return to a line that was pulled: a quote that is never closed takes lines that belong to other
+    `mark` and `back` return to a line that was pulled: a quote that is never closed swallows lines that belong to other
     records. `change` may replace parts of the text, but no line ends.
     """
 
@@ -209,7 +210,7 @@ class Text:
 
     @property
     def undecodable(self) -> bool:
-        """Whether there are bytes that did not decode near the lines since the mark."""
+        """Whether any block read since the mark has bytes that did not decode."""
         return any(piece.broken for piece in self._held)
 
     def offset(self) -> int:
@@ -298,8 +299,8 @@ class Text:
 
 
 def _keeps_length(encoding: str) -> bool:
-    """Whether encoding a decoded text gives as many bytes as it had. East Asian encodings may spell a character
-    twice.
+    """Whether encoding a decoded text gives as many bytes as it had. East Asian encodings may have two byte sequences
+    for one character.
     """
     if codecs.lookup(encoding).name in ("utf-8", "ascii"):
         return True

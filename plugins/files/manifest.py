@@ -1,9 +1,9 @@
 """Decides which runs are the published result, and writes the manifest. Pure: commit chains and markers in, result
 out.
 
-Runs are ordered by generation, then by run id, which is an instant. Published are the runs of the newest complete
-generation, starting with its last complete run that replaces earlier runs. Older runs are *superseded*: their parts
-and commit records may be deleted. An incomplete run that replaces earlier ones is published only while no run is
+Runs are ordered by generation, then by run id, which is an instant. The result consists of the runs of the newest
+complete generation, starting with its last complete run that replaces earlier runs. Older runs are *superseded*: their
+parts and commit records may be deleted. An incomplete run that replaces earlier ones is published only while no run is
 complete.
 """
 

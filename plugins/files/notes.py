@@ -1,10 +1,10 @@
-"""Finds what is new in a source, with the notes of what earlier runs have read.
+"""Finds what is new in a source, using notes on what earlier runs have read.
 
-A note is `[end, content, inode]`, by the id of the unit. `content` identifies what was read: in a plain file the bytes
-up to `end`, else all.
+A note is `[end, content, inode]`, keyed by the id of the unit. `content` identifies what was read: the bytes up to
+`end` of a plain file, or the whole of any other unit.
 
 Logs are renamed when they are full, and packed later: `app.log` becomes `app.log.1`, then `app.log.2.gz`. So a file may
-have its note under an earlier name. The note counts if the content fits.
+have its note under an earlier name. The note applies if the content matches.
 """
 
 import re
@@ -19,11 +19,11 @@ _PACKED = re.compile(r"(?P<name>.*?)(?P<packed>\.(?:gz|bz2|xz)|)")
 _NUMBERED = re.compile(r"(?P<name>.+?)(?P<sign>[._-])(?P<number>\d[\d._-]*)(?P<suffix>(?:\.[A-Za-z]\w*)?)")
 
 Behind = Callable[[Unit, int], int | None]
-"""The position in a packed unit behind so many unpacked bytes; None if the format cannot tell."""
+"""The position in a packed unit after this many unpacked bytes; None if the format cannot tell."""
 
 
 class Unread(NamedTuple):
-    """`new`: what no run has read. `replaced`: files that may hold records of before. `notes`: for the next run."""
+    """`new`: what no run has read. `replaced`: files that may repeat old records. `notes`: for the next run."""
 
     new: list[Segment]
     replaced: list[Segment]
@@ -75,7 +75,7 @@ def _noted(unit: Unit, notes: Mapping[str, Any]) -> str:
 
 
 def _names(name: str) -> Iterator[tuple[str, bool]]:
-    """What a log may have been called, and whether it must still have its inode, because the names say little.
+    """Possible earlier names of a log. The flag says that the name is weak evidence, so the inode must match too.
 
     A log may also be copied and then emptied.
     """

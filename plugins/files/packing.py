@@ -39,7 +39,7 @@ FIRST_BYTES: tuple[tuple[Compression, re.Pattern[bytes]], ...] = (
     ("xz", re.compile(rb"\xfd7zXZ\x00")),
 )
 ZIP = b"PK\x03\x04"
-"""Spreadsheets and programs begin with these bytes too, so they alone do not make a file a zip archive to read."""
+"""Spreadsheets and programs begin with these bytes too, so these bytes alone do not mark a file as an archive."""
 UNSUPPORTED_BYTES = (
     (b"\x28\xb5\x2f\xfd", "Zstandard"),
     (b"\x04\x22\x4d\x18", "LZ4"),
@@ -55,7 +55,7 @@ ZIP_REMEDY = 'to read its members, set compression = "zip"'
 
 
 class Unsupported(ValueError):
-    """No collector reads this format, or it reads it only on request. `remedy`: what the user can do."""
+    """No collector reads this format, or only on request. `remedy`: what the user can do."""
 
     def __init__(self, message: str, remedy: str = REMEDY) -> None:
         super().__init__(message)

@@ -4,7 +4,7 @@ Source. Times become text as in RFC 3339, binary values Base64, and decimals `de
 
 Sink. The first batch with a field decides the type of its column, unless the option `types` does. The source may say
 which texts are times. Lists and objects become JSON text. A record with a value that does not fit is refused. If a
-field comes late, the next part has one more column.
+field first appears later, the next part has one more column.
 """
 
 import base64
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 EXTRA = "parquet"
 GROUP = 8 << 20
-"""Bytes in memory of a group of rows. Larger groups are read faster and need more memory here and in each reader."""
+"""Bytes of a row group in memory. Larger groups are read faster and need more memory here and in each reader."""
 ROWS = 2000
 """Rows that become records at a time."""
 BUFFER = 1 << 20
@@ -116,7 +116,7 @@ class ParquetReader(Reader):
         return [] if first is None else [record[field] for record in records_of(first.slice(0, SAMPLE))]
 
     def _damaged(self, error: BaseException) -> Permanent:
-        return Permanent(f"{self._name}: this is no sound Parquet file ({error})", code="source-damaged")
+        return Permanent(f"{self._name}: this is not a valid Parquet file ({error})", code="source-damaged")
 
 
 def records_of(batch: "pa.RecordBatch") -> list[Record]:
@@ -135,7 +135,7 @@ def records_of(batch: "pa.RecordBatch") -> list[Record]:
 
 
 def _simple(column: "pa.Array") -> "pa.Array":
-    """With texts for times, and nulls for what JSON has no number for."""
+    """The column with times as text, and with null for NaN and infinity."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
@@ -192,7 +192,7 @@ class ParquetCollector(FileCollector):
         return ParquetReader(segment, choose)
 
     def _cuts(self, segment: Segment, wanted: int) -> list[int]:
-        """Between groups of rows, because a group is read as a whole."""
+        """Cuts between row groups, because a group is read as a whole."""
         reader = ParquetReader(segment, None)
         reader.close()
         ends = list(itertools.accumulate(group.num_rows for group in reader.groups)) or [0]
@@ -250,7 +250,7 @@ _DIGITS = 38
 
 
 def type_of(values: Sequence[Any], said: str = "") -> str:
-    """The type of a column that holds these values. `said`: what the source says of it."""
+    """The type of a column that holds these values. `said`: the type that the source reported."""
     kinds, named = set(map(type, values)) - {type(None)}, _KINDS.get(said)
     if named and (not kinds or (kinds == {str} and not _HOLDS[named] and _times(values, named) is not None)):
         return named
@@ -303,7 +303,7 @@ def _fitted(value: Any, kind: str) -> Any:
 
 
 class ParquetPart(Part):
-    """A Parquet file. Enough rows wait for a large group."""
+    """A Parquet file. Rows are buffered until they fill a large row group."""
 
     enough = GROUP
 
@@ -333,7 +333,7 @@ class ParquetPart(Part):
 
 
 class _Output:
-    """What Arrow needs of a file to write to it."""
+    """The minimal file interface that Arrow needs for writing."""
 
     closed = False
 
@@ -353,7 +353,7 @@ class _Output:
 
 
 class ParquetSink(FileSink):
-    """Parquet files, or one of them."""
+    """A folder of Parquet files, or a single file."""
 
     Options = ParquetSinkOptions
     format = "parquet"
@@ -530,7 +530,7 @@ def _joined(files: "Sequence[pq.ParquetFile]") -> "pa.Schema":
 
 
 def _common(types: "Sequence[tuple[pa.DataType, bool]]") -> "pa.DataType":
-    """A type for all values: text, if no other can hold them. Columns without values count only if all are such."""
+    """A type for all values, or text if no other fits. All-null columns are ignored unless every column is."""
     import pyarrow as pa
 
     kinds = {kind for kind, filled in types if filled} or {kind for kind, _ in types}

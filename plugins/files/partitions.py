@@ -10,7 +10,7 @@ from plugins.digits import to_json
 from plugins.options import InvalidOption
 
 UNITS = {"year": 4, "month": 7, "day": 10, "hour": 13}
-"""Parts of an instant, and the length of its text up to there."""
+"""Time unit -> the length of an instant's text up to that unit."""
 NULL = "__HIVE_DEFAULT_PARTITION__"
 LONGEST = 200
 MOST_FOLDERS = 10_000
@@ -30,7 +30,7 @@ def check_partition(wanted: Sequence[str]) -> None:
 
 
 class Partitions:
-    """`wanted`: the fields that decide, such as "country" or "sold:month"."""
+    """`wanted`: the fields to partition by, such as "country" or "sold:month"."""
 
     def __init__(self, wanted: Sequence[str]) -> None:
         self._wanted = wanted
@@ -84,7 +84,7 @@ def _named(value: Any, unit: str, record: Record) -> str:
     if unit:
         instant = ordering.canonical(value)
         if not isinstance(instant, str) or ordering.parse(value) is None or ordering.is_text(value):
-            raise RecordError(record, f"{value!r} is no time, so it has no {unit}", code="partition")
+            raise RecordError(record, f"{value!r} is not a time, so it has no {unit}", code="partition")
         return instant[: UNITS[unit]].replace("T", "-")
     text = value if isinstance(value, str) else to_json(value).decode()
     name = _SPECIAL.sub(lambda found: f"%{ord(found[0]):02X}", text)

@@ -9,14 +9,14 @@ from plugins.files.commits import PartFile
 from plugins.files.store import NewFile, Store
 
 MOST_HELD = 32 << 20
-"""Bytes that all open parts of a sink hold back together."""
+"""The most bytes that all open parts of a sink buffer together."""
 
 
 class Part:
-    """A file with records of one commit. `visible`: its name when it is published. `held`: bytes that wait."""
+    """A file with records of one commit. `visible`: its name when it is published. `held`: buffered bytes."""
 
     enough = 1 << 18
-    """Bytes that wait at most."""
+    """The most bytes to buffer."""
 
     def __init__(self, store: Store, visible: str, begin: bytes = b"") -> None:
         self.visible = visible
@@ -75,7 +75,7 @@ class Part:
 
 
 def relieve(parts: Iterable[Part]) -> None:
-    """If the parts hold too much, write what the largest of them hold."""
+    """If the parts buffer too much, flush the largest buffers."""
     held = sum(part.held for part in parts)
     if held > MOST_HELD:
         for part in sorted(parts, key=lambda part: part.held, reverse=True):

@@ -34,16 +34,16 @@ CORRUPT = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzi
 
 
 AT_ONCE = 16
-"""Files of another host that are looked at together."""
+"""The number of remote files that are examined in parallel."""
 
 
 class File(msgspec.Struct, frozen=True, kw_only=True):
     """One file of a source. `open`: its bytes; raises OSError.
 
-    `name`: as the task would name it. `label`: its part that is not in the task's path, for the records. `version`:
-    changes with the content, where the place tells it. `changed`: when it was last written, in seconds since 1970.
-    `inode`: stays the same if the file gets another name. `head`: the first bytes, if the place knows them. `whole`: it
-    cannot be read in parts.
+    `name`: as the task would name it. `label`: the name without the fixed folders of the task's path, for the records.
+    `version`: changes with the content, if the place reports one. `changed`: when it was last written, in seconds since
+    1970. `inode`: stays the same if the file is renamed. `head`: the first bytes, if the place knows them.
+    `whole`: it cannot be read in parts.
     """
 
     name: str
@@ -65,7 +65,7 @@ class Place(Protocol):
         ...
 
     def file(self, name: str) -> File | None:
-        """One of them. None if it is gone."""
+        """One file by name. None if it is gone."""
         ...
 
     def close(self) -> None: ...
@@ -143,7 +143,7 @@ class LocalFiles:
 
 
 class Unit(msgspec.Struct, frozen=True, kw_only=True):
-    """One stream of records. `size`: bytes, for a zip member unpacked.
+    """One stream of records. `size`: in bytes; for a zip member, the unpacked size.
 
     `plain`: positions are byte offsets. In all other units they are numbers of records.
     """
@@ -219,8 +219,8 @@ def id_of(text: str) -> str:
 class Packing(msgspec.Struct, frozen=True, kw_only=True):
     """What decides the units of a file.
 
-    `member`: a pattern for the members of zip archives. `suffixes`: of several members, those of the collector's own
-    format. `encoding`: that of the text; "" for binary formats.
+    `member`: a pattern for the members of zip archives. `suffixes`: the suffixes of the collector's own format, to
+    choose among several members. `encoding`: the text encoding; "" for binary formats.
     """
 
     compression: Compression = "auto"
@@ -333,7 +333,7 @@ def unit_of(place: Place, key: str, packing: Packing, mark: str) -> Unit | None:
 
 
 def unfinished(unit: Unit, end: int | None) -> bool:
-    """Whether all that a plain file has behind `end` is the start of a line."""
+    """Whether a plain file has only an unfinished line after `end`."""
     if end is None or not 0 < unit.size - end < 1 << 16:
         return False
     with unit.open() as stream:

@@ -1,4 +1,4 @@
-"""A file that another host holds, as a stream. It is read in blocks, the next one while this one is used."""
+"""A remote file as a stream. It is read in blocks, and the next block is prefetched."""
 
 import io
 from collections.abc import Callable
@@ -39,7 +39,7 @@ class Ranged(io.RawIOBase):
         return self._at
 
     def read(self, size: int | None = -1) -> bytes:
-        """All of the bytes, unless the file ends before."""
+        """Returns all requested bytes, unless the file ends first."""
         rest = max(self._size - self._at, 0)
         wanted = rest if size is None or size < 0 else min(size, rest)
         pieces = []

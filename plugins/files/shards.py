@@ -4,7 +4,7 @@ A *segment* is a part of a unit. A shard reads one segment, or a bundle of segme
 identifies the content of its segments, so a file that was replaced is noticed. The flags in a key:
 
     n   no earlier run has read the records, so all are above the cursor
-    r   of the shards that read the same records, this one reports those that no shard can use
+    r   this shard reports the records that no shard can use, since several shards read the same records
 
 Positions. In a plain file a position is the byte offset after the last record. In a packed unit it is the number of
 records since the beginning. In a bundle it is `[number of the segment, position in it]`.
@@ -49,7 +49,7 @@ def content_of(unit: Unit, end: int | None) -> str:
 
 
 def fixed(unit: Unit, start: int | None, end: int | None) -> Segment:
-    """A segment whose content cannot change without notice."""
+    """A segment whose content cannot change undetected."""
     return Segment(unit, start, end, content_of(unit, end))
 
 

@@ -18,11 +18,11 @@ Publish, in this order:
 3. Remove what the manifest supersedes, and the hidden files of sealed chains, which can no longer be committed.
 
 Any node may repeat any step. Outside a publish the folder shows exactly the published parts. During a publish it
-shows those of before and after. A run that was published with some of its shards may be published again with more of
-them.
+shows both the old and the new parts. A run that was published with some of its shards may be published again with more
+of them.
 
-One file. If the path names a file, such as `out/sales.csv`, the folder is hidden beside it, as `out/.sales.csv`. Each
-publish joins the parts into the file.
+One file. If the path names a file, such as `out/sales.csv`, the folder is a hidden one next to it, `out/.sales.csv`.
+Each publish joins the parts into the file.
 """
 
 import asyncio
@@ -162,7 +162,7 @@ class FileSink:
         if not batch.records:
             return
         encoded = self._encoded(batch)
-        if is_url(self._where):  # a part that is finished is sent
+        if is_url(self._where):  # a finished part is uploaded
             await asyncio.to_thread(self._add, encoded)
         else:
             self._add(encoded)
@@ -304,7 +304,7 @@ class FileSink:
             self._beside.close()
 
     def _settle(self) -> None:
-        """Give the parts all records that were written."""
+        """Move all written records into their parts."""
 
     def _commit(self, expected: Position, to: Position) -> None:
         self._settle()
@@ -434,13 +434,13 @@ class FileSink:
                 self._beside.remove([joined])
 
     def _needs_file(self, manifest: bytes) -> bool:
-        """Whether the one file is missing, or is not what the manifest says."""
+        """Whether the single output file is missing, or is not what the manifest says."""
         return bool(self._file) and not (
             self._beside.has(self._file) and self._store.read(MANIFEST) == manifest
         )
 
     def _tidy(self) -> None:
-        """Remove what nodes have left that died while they published."""
+        """Remove the temporary files of nodes that died while publishing."""
         if self._file:
             left = re.compile(rf"\.{re.escape(self._file)}\.[0-9a-f]{{16}}\.tmp")
             self._beside.remove([name for name in self._beside.files() if left.fullmatch(name)])
@@ -483,7 +483,7 @@ class FileSink:
         )
 
     def _is_newest(self, context: SinkContext) -> bool:
-        """Then no run has replaced it. This saves reading the markers, which lie among the chains of all shards."""
+        """Whether this is the newest run, so none has replaced it. Avoids reading the markers among all the chains."""
         own = order_of(context.generation, context.run)
         return all(
             run is not None and order_of(run.generation, run.run) <= own for run in openings(self._store)
@@ -545,7 +545,7 @@ class FileSink:
 
 
 def placed(path: str, plugin: str) -> tuple[str, str]:
-    """The folder of a sink, and the name of the one file that is its result; "" if the folder is the result."""
+    """The folder of a sink, and the name of its single output file; "" if the folder is the result."""
     folder, slash, name = path.rpartition("/")
     if not name.lower().endswith(SUFFIXES[plugin]):
         return path, ""

@@ -6,7 +6,7 @@ once, to find where the rows of each slice begin and end.
 
 The plan fixes how much of a plain file is read. A shard never reads past its `end`, so the file may grow meanwhile.
 
-What is new. The plan of an incremental or range run notes how far each file is read. The next run reads files without
+New data. The plan of an incremental or range run notes how far each file is read. The next run reads files without
 a note, and what was added to the end of the others. So a row that comes late is collected whatever its date. If a
 file was replaced, the next incremental run reads it again and keeps the rows above the cursor.
 """
@@ -52,19 +52,19 @@ PART = 32 << 20
 """Bytes of a shard if the run asks for no number of shards: a few seconds of work."""
 MAX_SHARDS = 1024
 MIN_SLICES_TO_SCAN = 3
-"""Slices of one unit from which reading the whole unit at planning pays off."""
+"""With at least this many slices, it pays to scan each whole unit during planning."""
 SCAN_BYTES = (1 << 13, 1 << 22)
-"""Between two marks of that read: at least, and for all slices together. A slice may read this much in vain at each
-end.
+"""Bytes between two marks of that scan: the minimum, and the total for all slices. A slice may read one such interval
+too much at each end.
 """
 MOST_SPANS = 8
-"""Pieces of one file that a slice reads. A file may hold several series of the same times one after the other."""
+"""The most pieces of one file that a slice reads. A file may hold several series in a row that cover the same times."""
 AT_ONCE = 200
-"""Rows that are parsed before they become records. 2,000 do not fit into the cache of a core: a fifth slower."""
+"""Rows that are parsed before they become records. 2,000 overflow a core's cache and are a fifth slower."""
 BATCH = 500
-"""Records of a batch, if the format says nothing else. More do not fit into that cache either."""
+"""Records of a batch, unless the format overrides it. More do not fit into that cache either."""
 SAMPLE = 200
-"""Records that show what a file has."""
+"""Records sampled to learn a file's fields and types."""
 MOST_KNOWN = 100_000
 """Files whose ends a task remembers. Each costs some 50 bytes in the ledger, and in the message that starts a run."""
 
@@ -94,7 +94,7 @@ class FileOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         dict[str, str],
         about(
             "How dates and numbers are written, by field: a format of `strptime`, `epoch`, `epoch_ms`, `1.234,5` or "
-            "`1,234.5`. By default the first values show it.",
+            "`1,234.5`. By default detected from the first values.",
             {"day": "%d.%m.%Y", "price": "1.234,5"},
         ),
     ] = {}
@@ -117,8 +117,8 @@ class FileOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class Chunk(msgspec.Struct):
-    """What a reader returned. `scanned`: records read, 0 at the end. `size`: their bytes. `ignored`: what is no
-    record, by reason.
+    """What a reader returned. `scanned`: records read, 0 at the end. `size`: their bytes. `ignored`: the input that is
+    not a record, counted by reason.
     """
 
     records: list[Record] = []
@@ -172,7 +172,7 @@ class Reader:
         return chunk
 
     def _read(self, count: int, chunk: Chunk) -> None:
-        """Add up to `count` records to the chunk, and move the position. Nothing, if there are no more."""
+        """Add up to `count` records to the chunk, and move the position. Adds nothing at the end."""
         raise NotImplementedError
 
     def _keep(self, records: list[Record], chunk: Chunk) -> None:
@@ -194,7 +194,7 @@ class FileCollector:
     modes = frozenset({"full", "incremental", "range"})
     Options: type[FileOptions] = FileOptions
     suffixes: tuple[str, ...] = ()
-    """A file with such a suffix surely has this format."""
+    """The file suffixes that identify this format."""
     most = BATCH
     """Records of a batch."""
     counted = False
@@ -297,7 +297,7 @@ class FileCollector:
             place.close()
 
     async def _do(self, work: Callable[..., Result], *arguments: Any) -> Result:
-        """Call a function that reads. If the files are elsewhere, do it in a thread, because it waits."""
+        """Call a function that reads. For remote files it runs in a thread, because it blocks."""
         return await asyncio.to_thread(work, *arguments) if self._distant else work(*arguments)
 
     def _reader(self, segment: Segment, choose: Choose | None) -> Reader:
@@ -372,7 +372,7 @@ class FileCollector:
         return result
 
     def _behind(self, unit: Unit, size: int) -> int | None:  # noqa: ARG002 -- for subclasses
-        """The position behind the first `size` unpacked bytes of a packed unit; None: the format cannot tell."""
+        """The position after the first `size` unpacked bytes of a packed unit; None: the format cannot tell."""
         return None
 
     def _end_of_lines(self, unit: Unit) -> int:
@@ -432,7 +432,7 @@ class FileCollector:
         self, segment: Segment, field: str, slices: list[tuple[Any, Any]]
     ) -> Iterator[tuple[int, tuple[int, int]]]:
         """For each slice that has rows in the segment, the positions between which they lie, in up to `MOST_SPANS`
-        pieces. A packed file is unpacked from its beginning for each piece, so there it is one.
+        pieces. A packed file is unpacked from its beginning for each piece, so it gets only one piece.
         """
         finder = SliceFinder(field, slices, self._options.formats)
         reader = self._reader(segment, finder.choose)

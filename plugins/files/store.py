@@ -1,4 +1,4 @@
-"""Where file sinks write: a folder below a root. `plugins.files.bucket` has the same for object stores.
+"""Where file sinks write: a folder below a root. `plugins.files.bucket_store` does the same for object stores.
 
 Files survive a crash: they are complete, synced, and visible in one step. No name leads through a link.
 """
@@ -42,11 +42,11 @@ def disk_errors(where: str) -> Iterator[None]:
 
 
 class NewFile(Protocol):
-    """A file that is being written. Nobody sees a part of it."""
+    """A file that is being written. Readers never see it half written."""
 
     def write(self, data: bytes | bytearray, /) -> object: ...
     def finish(self) -> None:
-        """The file is complete and durable."""
+        """Complete the file and make it durable."""
         ...
 
     def discard(self) -> None: ...
@@ -56,11 +56,11 @@ class Store(Protocol):
     """A folder for one sink. Names are relative to it; `/` leads into inner folders. Methods raise OSError."""
 
     def look(self) -> None:
-        """See what others have changed. Until the next call, `has`, `size`, `files` and `folders` may not."""
+        """Refresh the view. `has`, `size`, `files` and `folders` may miss others' changes until the next call."""
         ...
 
     def load(self, folders: Iterable[str]) -> None:
-        """The files of these folders will be read soon."""
+        """A hint that the files of these folders will be read soon."""
         ...
 
     def read(self, name: str) -> bytes | None:
@@ -68,8 +68,8 @@ class Store(Protocol):
         ...
 
     def create(self, name: str, data: bytes) -> bool:
-        """Create a durable file. Returns False if there is one of this name: of any number of callers on any number
-        of hosts, exactly one creates it. Raises FileNotFoundError if its folder was removed.
+        """Create a durable file. Returns False if the name exists. If callers race, on any number of hosts, exactly one
+        creates it. Raises FileNotFoundError if its folder was removed.
         """
         ...
 
@@ -95,11 +95,11 @@ class Store(Protocol):
     def folders(self, folder: str = "") -> list[str]: ...
     def make_folder(self, folder: str) -> None: ...
     def move(self, name: str, to: str) -> bool:
-        """Give a file another name, and replace a file that has it. Returns False if the file is gone."""
+        """Rename a file, replacing any file of the new name. Returns False if the file is gone."""
         ...
 
     def remove(self, names: Iterable[str]) -> None:
-        """Remove files. Those that are missing do not matter."""
+        """Remove files. Missing files are ignored."""
         ...
 
     def remove_folder(self, folder: str) -> None: ...
@@ -114,10 +114,10 @@ class FolderStore:
         self._top: Folder | None = None
 
     def look(self) -> None:
-        """All methods see the folder as it is."""
+        """Nothing to refresh: all methods read the folder directly."""
 
     def load(self, folders: Iterable[str]) -> None:
-        """Reading is fast."""
+        """Nothing to preload: local reads are fast."""
 
     def read(self, name: str) -> bytes | None:
         try:

@@ -31,7 +31,7 @@ class LinesOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
         try:
             groups = re.compile(self.pattern).groupindex
         except re.error as error:
-            raise InvalidOption("pattern", f"is no regular expression: {error}") from None
+            raise InvalidOption("pattern", f"is not a regular expression: {error}") from None
         if self.pattern and not groups:
             raise InvalidOption(
                 "pattern", "has no named group", remedy="name the parts, as in (?P<ip>[0-9.]+)"
@@ -39,7 +39,7 @@ class LinesOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
 
 
 class TextReader(LineReader):
-    """Reads lines. Blank lines are no records."""
+    """Reads lines. Blank lines are skipped."""
 
     format_name = "text"
     options: LinesOptions
@@ -79,5 +79,5 @@ class LinesCollector(LineCollector):
 
     Options = LinesOptions
     Reader = TextReader
-    most = 4 * BATCH  # a record is small, so the work for each batch counts
+    most = 4 * BATCH  # a record is small, so the overhead per batch matters
     suffixes = (".log", ".txt")

@@ -1,6 +1,6 @@
-"""A file behind a URL: a place for sources.
+"""Reads a source file from a URL.
 
-If the server sends parts of the file and names its version, each shard reads only its part. Otherwise one shard copies
+If the server supports range requests and reports a version, each shard reads only its part. Otherwise one shard copies
 the file and reads the copy.
 
 The methods of the place run in threads. The requests run on the event loop that has the session of the process.
@@ -144,7 +144,7 @@ _OWN = ("Accept-Encoding", "Range")
 
 
 def _version(answer: "aiohttp.ClientResponse") -> str:
-    """Changes with the content; "" if the server does not tell. Some servers call each answer new."""
+    """A version of the content; "" if the server reports none. Some servers mark every response as just modified."""
     if tag := answer.headers.get("ETag"):
         return tag
     with contextlib.suppress(ValueError):

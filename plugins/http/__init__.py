@@ -5,9 +5,9 @@
     endpoint    one endpoint: builds requests, takes the records out of answers
     options     the options of the source
     sink        the webhook
-    client      sends requests: signs them in, and keeps to the rate limit
+    client      sends requests: authenticates them and respects the rate limit
 
-Five small parts cover what APIs do in their own ways:
+Five small parts cover the ways in which APIs differ:
 
     template    places values in requests
     selector    takes values from answers

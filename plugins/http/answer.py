@@ -2,7 +2,7 @@
 
 The rules of the task come first, then the defaults:
 
-    429, an empty quota, Retry-After    wait. Limits end after minutes or hours, so patience lasts a day
+    429, an empty quota, Retry-After    wait. Limits end after minutes or hours, so keep waiting for up to a day
     202 for a GET                       wait: the answer is being prepared
     408, 425, 5xx, unreadable bodies    try again, as often as the task's retry policy says
     other 4xx                           an error. Some APIs report a limit with 403; the body then says so
@@ -42,7 +42,7 @@ _RESET = (
 
 
 class Rule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """What answers with this status, for which `when` is true, mean."""
+    """How to treat a response that matches `status` and `when`."""
 
     status: Annotated[int | None, about("The status code. By default any.", 404)] = None
     when: Annotated[
@@ -60,7 +60,7 @@ class Rule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     after: Annotated[
         float | str | None,
         about(
-            "Seconds to wait, or where the response has them or the time to wait for.", 5, "header:X-Retry-In"
+            "Seconds to wait, or the path to a delay or a retry time in the response.", 5, "header:X-Retry-In"
         ),
     ] = None
 
@@ -79,7 +79,7 @@ class Rule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 def check_path(field: str, path: Any) -> None:
-    """Refuse an option that is no path. Other types than text are no paths."""
+    """Refuse an option that is not a valid path. Values other than text are not checked."""
     try:
         Selector(path if isinstance(path, str) else "")
     except ValueError as error:

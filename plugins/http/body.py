@@ -1,7 +1,7 @@
 """Reads response bodies: JSON, JSON Lines, CSV and XML, packed with gzip or not, in any charset.
 
 Every format becomes one JSON value, the *document*, so the same paths lead into all of them. CSV is a list of lists.
-XML is an object: elements by name, repeated ones as a list, attributes as `@name`, text beside them as `#text`.
+XML is an object: elements by name, repeated ones as a list, attributes as `@name`, text next to them as `#text`.
 """
 
 import csv
@@ -52,7 +52,7 @@ def read(body: bytes, form: Format, charset: str | None) -> Any:
 
 
 def unpack(body: bytes, limit: int) -> bytes:
-    """The content of a gzip file, other bodies as they are. Raises ValueError if it is larger than `limit` bytes."""
+    """The content of a gzip file, other bodies as they are. Raises OverflowError above `limit` bytes."""
     if not body.startswith(b"\x1f\x8b\x08"):
         return body
     reader = zlib.decompressobj(wbits=31)
@@ -68,7 +68,7 @@ def unpack(body: bytes, limit: int) -> bytes:
 
 
 def detect(body: bytes, content_type: str, path: str) -> Format:
-    """The format of a body. `path`: of the URL."""
+    """The format of a body. `path`: the path of the URL."""
     path = path.lower().removesuffix(".gz")
     for form, known in _TYPES:
         if known.search(content_type) or (known.search(path) and "json" not in content_type):

@@ -79,5 +79,5 @@ async def keep(context: PluginContext, answer: Answer) -> None:
 
 
 def _key(request: Request) -> str:
-    """It has the credentials, so a task never gets an answer that was meant for other credentials."""
+    """The key includes the credentials, so a task never gets an answer that was meant for other credentials."""
     return to_json([request.method, str(request.url), dict(request.headers), request.body]).decode()

@@ -1,4 +1,4 @@
-"""Sends the requests of one plugin instance: signs them in, and keeps to the rate limit."""
+"""Sends the requests of one plugin instance: authenticates them and respects the rate limit."""
 
 from collections.abc import Awaitable, Callable
 
@@ -17,7 +17,7 @@ class Client:
         self._session = None if auth is None else session_of(auth, context)
 
     async def ask(self, request: Callable[[Grant | None], Request]) -> Answer:
-        """The answer to a request, which is made for what the sign-in gave. After a 401 sign in again, once."""
+        """Build the request from the current grant and send it. After a 401, sign in again and retry once."""
         session, cache = self._session, self._context.cache
         grant = None if session is None else await session.grant(self._send, cache)
         answer = await self._look_up(request(grant))
@@ -26,7 +26,7 @@ class Client:
         return await self._look_up(request(await session.grant(self._send, cache, refused=grant)))
 
     async def warm(self, url: URL | None) -> None:
-        """Sign in, and leave a connection to the server of `url` in the pool. Not if the node has a proxy."""
+        """Sign in. Unless the node has a proxy, also open a pooled connection to the server of `url`."""
         from plugins.http.connector import preconnect
 
         context = self._context

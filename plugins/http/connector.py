@@ -83,7 +83,7 @@ async def preconnect(session: aiohttp.ClientSession, url: URL) -> None:
 
 
 def _trusting(ca_file: str) -> ssl.SSLContext:
-    """Trusts the authorities in this file, and those of the system."""
+    """Trusts the authorities in this file, and the system's authorities."""
     context = ssl.create_default_context()
     context.load_verify_locations(ca_file)
     return context

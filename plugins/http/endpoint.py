@@ -22,7 +22,7 @@ NO_CONTENT = 204
 """The only successful status whose response may be empty."""
 
 BEYOND = frozenset({400, 416, 422})
-"""With these, and with 404, some APIs answer beyond the last page."""
+"""Some APIs return these statuses, or 404, past the last page."""
 
 Pairs = list[tuple[str, str]]
 
@@ -42,10 +42,10 @@ class Page(msgspec.Struct):
 
 
 class Pages:
-    """One endpoint of a task, ready to be asked.
+    """Requests the pages of one endpoint of a task.
 
-    `home`: the origin for which the task's credentials are meant. A request to another origin, whose URL came from a
-    response, gets none, and no parameters and no body either.
+    `home`: the origin for which the task's credentials are meant. A URL from a response may lead to another origin.
+    Such a request carries no credentials, parameters or body.
     """
 
     def __init__(self, endpoint: Endpoint, options: HttpOptions, client: Client, home: URL | None) -> None:
@@ -57,7 +57,7 @@ class Pages:
         self.repeatable = endpoint.method == "GET"
 
     async def read(self, state: State, values: Values) -> Page:
-        """The page with this state. `values`: of all placeholders but those of the paging."""
+        """The page with this state. `values`: the values of all placeholders except the paging ones."""
         values = {**values, **self._paging.values(state)}
         answer = await self._client.ask(lambda grant: self._request(state, values, grant))
         if self._judge(answer, later=bool(state)) == "nothing":

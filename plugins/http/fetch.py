@@ -37,9 +37,9 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     """A request to send.
 
     `body`: text is sent as it is, other values as JSON, or as a form if the header Content-Type says so. `timeout`:
-    seconds for the whole exchange. `max_bytes`: limit of the unpacked response. `format`: of the response. `follow`: go
-    where a redirect leads. Otherwise the redirect is the answer. `hidden`: a token that error messages must not show.
-    `cache`: seconds for which a `Client` may take the answer from the cache; None: it does not use the cache.
+    seconds for the whole exchange. `max_bytes`: limit of the unpacked response. `format`: the format of the response.
+    `follow`: follow redirects. Otherwise the redirect is the answer. `hidden`: a token that error messages must not
+    show. `cache`: seconds for which a `Client` may take the answer from the cache; None: it does not use the cache.
     """
 
     method: str
@@ -74,7 +74,7 @@ class Answer:
     body: bytes
     charset: str | None
     cached: bool = False
-    """The cache has it already."""
+    """Whether the response is already in the cache."""
 
     @property
     def document(self) -> Any:

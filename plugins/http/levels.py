@@ -23,7 +23,7 @@ _AROUND = ("parent", "then", "skip", "last")
 
 
 AHEAD = 4
-"""Parents whose first page is requested before the pages of earlier ones are read. More would strain small APIs."""
+"""The number of parents whose first page is prefetched. More would strain small APIs."""
 
 Parent = tuple[dict[str, Any] | None, State | None, State]
 
@@ -38,7 +38,7 @@ class Turn(NamedTuple):
 
 
 class Levels:
-    """The levels of one source. `dropped`: parents without a page of their own; the caller takes them out."""
+    """The levels of one source. `dropped`: parents without a page of their own; the caller clears it."""
 
     def __init__(self, levels: Sequence[Pages], wanted: Sequence[str]) -> None:
         """`wanted`: the placeholders of parents that the caller needs besides those in the requests."""
@@ -54,7 +54,7 @@ class Levels:
 
     @property
     def orders_nothing(self) -> bool:
-        """Whether the first request only reads. A search may be a POST too, but then it has no parent to order."""
+        """Whether the first request only reads. A POST with no level below it counts as a read-only search."""
         return self._levels[0].repeatable or len(self._levels) == 1
 
     def pages(self, position: State, values: Values) -> AsyncGenerator[Turn, None]:
@@ -167,7 +167,7 @@ class Levels:
 
 
 class _Circle:
-    """Notices pages that form a circle (Brent's algorithm): it keeps one state, and replaces it ever more rarely."""
+    """Notices pages that form a cycle (Brent's algorithm): keeps one state and replaces it at doubling intervals."""
 
     def __init__(self) -> None:
         self._kept: State | None = None
@@ -189,5 +189,5 @@ def _page_of(position: Mapping[str, Any]) -> State:
 
 
 def _resumed(position: Mapping[str, Any]) -> State:
-    """The position of a page of which some records are done."""
+    """The position of a partly processed page."""
     return {key: value for key, value in position.items() if key not in ("skip", "last")}

@@ -23,7 +23,7 @@ LARGEST = 1 << 30
 
 
 class Endpoint(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """What to request, and where the response has its records and the way to the next page."""
+    """What to request, and where to find the records and the next page in the response."""
 
     url: Annotated[
         str,
@@ -67,7 +67,7 @@ class Endpoint(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     ] = None
     answers: Annotated[
         list[Rule],
-        about("What answers mean, if this is not clear by itself.", [{"status": 404, "means": "nothing"}]),
+        about("Rules for responses that the defaults would misread.", [{"status": 404, "means": "nothing"}]),
     ] = []
     cache: Annotated[
         Annotated[float, msgspec.Meta(ge=0, le=1e8)] | None,
@@ -84,7 +84,7 @@ class Endpoint(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         for name, value in self.params.items():
             if any(isinstance(item, dict | list) for item in (value if isinstance(value, list) else [value])):
                 raise InvalidOption(
-                    "params", f"{name} is no plain value", allowed="text, numbers, booleans, lists of them"
+                    "params", f"{name} is not a plain value", allowed="text, numbers, booleans, lists of them"
                 )
         for field in ("url", "params", "headers", "body"):
             if (fault := misspelt(getattr(self, field))) is not None:
@@ -138,22 +138,22 @@ class HttpOptions(Endpoint, kw_only=True, forbid_unknown_fields=True):
     formats: Annotated[
         dict[str, str],
         about(
-            "How the time in a field is written: a format of `strptime`, `epoch` or `epoch_ms`. By default the first "
-            "page shows it.",
+            "How the time in a field is written: a format of `strptime`, `epoch` or `epoch_ms`. By default detected "
+            "from the first page.",
             {"updated": "%d.%m.%Y"},
         ),
     ] = {}
     window: Annotated[
         str | float | None,
         about(
-            "The longest time between `{since}` and `{until}` in one request. Longer times take several.",
+            "The longest time between `{since}` and `{until}` in one request. Longer spans are split.",
             "31d",
             "month",
         ),
     ] = None
     stream: Annotated[str, about("A label for the records.", "issues")] = ""
     timeout: Annotated[float, about("Seconds for one request.", 60)] = 30.0
-    max_bytes: Annotated[int, about("The size of the largest response, unpacked.", 1_000_000)] = 16 << 20
+    max_bytes: Annotated[int, about("The maximum size of a response, unpacked.", 1_000_000)] = 16 << 20
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -4,12 +4,12 @@ State. The state names the page to request: `{}` (the first page), `{"page": n}`
 or `{"url": path and query}`. It is stored in the shard's position, so a shard resumes with exactly that page.
 
 The end. A page without records ends numbered pages, and so does a page that repeats the one before (`"was"` is its
-checksum), because some servers answer so beyond the last page. Cursors and URLs end when there is no next one, when
-the next one is the same again, or after EMPTY pages in a row without records. A first page that says that there is
-more, but not where, is an error: it must not look like the whole.
+checksum), because some servers repeat it past the last page. Cursors and URLs end when there is no next one, when
+the next one is the same again, or after EMPTY pages in a row without records. It is an error if the first page says
+that there is more, but not where: a partial result must not look complete.
 
 Sources that grow. A source may grow between two requests. A numbered page that is not full looks like the last page. If
-the next page has records all the same, new records may have filled the short page meanwhile. So the short page `n` is
+the next page has records anyway, new records may have filled the short page meanwhile. So the short page `n` is
 read again, from the first record that was not taken:
 
 1. `{"page": n + 1, "short": r}`: page `n` had `r` records. Page `n + 1` is only checked for records, none are taken.
@@ -34,7 +34,7 @@ from plugins.http.selector import Selector, is_true
 State = dict[str, Any]
 
 EMPTY = 10
-"""Pages without records that cursors may lead to in a row. Some servers send them for records that a filter hides."""
+"""The most empty pages in a row that a cursor may lead to. Some servers send them for records that a filter hides."""
 
 ENDS = 20
 """Records at both ends of a page that are compared with the page before. All of them would cost too much."""
@@ -48,7 +48,7 @@ _NEXT = frozenset(
 )
 _MORE = frozenset({"hasmore", "hasnext", "hasnextpage", "hasmoreitems", "moreresults"})
 _TOTAL = frozenset({"total", "totalcount", "totalresults", "totalrecords", "totalitems", "@odata.count"})
-"""Names under which APIs speak about further pages, in lower case and without `_` and `-`."""
+"""Field names that APIs use for paging, in lower case and without `_` and `-`."""
 _TOTAL_HEADERS = frozenset({"X-Total-Count", "X-Total", "X-WP-Total"})
 
 

@@ -1,4 +1,4 @@
-"""Waits until the limits of a task allow a request, and tells them how the target answered."""
+"""Waits until the limits of a task allow a request, and reports how the target responded."""
 
 import contextlib
 import time
@@ -13,7 +13,7 @@ OVERLOADED = frozenset({408, 429, 502, 503, 504})
 async def permitted(
     context: PluginContext, pause: Callable[[], Awaitable[None]] | None = None
 ) -> AsyncIterator[Callable[[int], None]]:
-    """Send one request within it, and call what it gives with the status. `pause`: a last wait before the request."""
+    """Wraps one request. Call the yielded function with its status. `pause`: a last wait before the request."""
 
     def answered(status: int) -> None:
         if status < 300 or status == 304 or status in OVERLOADED:  # a quick 404 says nothing about the load

@@ -41,7 +41,7 @@ def items_of(answer: Answer, path: Selector, *, first: bool) -> list[Any]:
 
 
 def split(items: list[Any], columns: list[str], *, text: bool) -> tuple[list[Record], list[Rejected]]:
-    """The records, and the items that are none. `text`: the table is CSV, where a short row is a damaged one."""
+    """The records, and the items that are not records. `text`: the table is CSV, where a short row is a damaged one."""
     if items and all(isinstance(item, list) for item in items):
         return _table(items, columns, text=text)
     records = [item for item in items if isinstance(item, dict)]
@@ -81,7 +81,7 @@ def _names(header: list[Any]) -> list[str]:
 
 
 def _complains(document: Any) -> bool:
-    """Whether an answer with a good status reports an error."""
+    """Whether an answer with a success status reports an error."""
     return isinstance(document, dict) and (
         any(document.get(key) is False for key in ("success", "ok"))
         or any(map(document.get, ("error", "errors")))
@@ -115,7 +115,7 @@ def _is_columns(found: dict[str, Any]) -> bool:
 
 
 def _lists(document: dict[str, Any], prefix: str = "") -> Iterator[str]:
-    """The paths of lists that may hold records. An empty one may."""
+    """The paths of lists that may hold records. This includes empty lists."""
     for key, value in document.items():
         if isinstance(value, list) and (not value or isinstance(value[0], dict)):
             yield prefix + key

@@ -1,7 +1,7 @@
 """Selects the records that a run asks for, in case the API sends others too.
 
-The first page shows how the times in a field are written, unless the option `formats` says it. From then on it is
-fixed, also over a retry, because the positions name it.
+The first page shows how the times in a field are written, unless the option `formats` sets the layout. It then stays
+fixed, even across retries, because the positions record it.
 """
 
 from collections.abc import Mapping

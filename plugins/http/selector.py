@@ -1,6 +1,6 @@
 """Takes values from responses: `meta.next_cursor`, `data[-1].id`, `header:X-Next-Page`, `link:next`.
 
-A path leads into the body. Plain paths, keys joined by dots, may hold keys that contain dots and signs themselves,
+A path leads into the body. Plain paths, keys joined by dots, may hold keys that contain dots and symbols themselves,
 such as `@odata.nextLink`. All other paths are JMESPath (jmespath.org), so they can also compare and count.
 """
 
@@ -59,17 +59,17 @@ class Selector:
             return None
 
     def stop(self, document: Any) -> Any:
-        """The value in which a plain path cannot go on; None if it ends in a value or null."""
+        """The value at which a plain path gets stuck; None if the path ends in a value or null."""
         return _walk(document, self.path)[1] if self.plain else None
 
 
 def is_true(value: Any) -> bool:
-    """Whether a value means yes. Headers say it in text."""
+    """Whether a value means yes. Headers express this as text."""
     return value.strip().lower() not in _FALSE if isinstance(value, str) else bool(value)
 
 
 def _walk(document: Any, path: str) -> tuple[Any, Any]:
-    """The value at a plain path, and the value in which it cannot go on."""
+    """The value at a plain path, and the value at which the path gets stuck."""
     while path and path != "@" and document is not None:
         key = path if isinstance(document, dict) and path in document else path.partition(".")[0]
         if isinstance(document, dict) and key in document:

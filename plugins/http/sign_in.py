@@ -21,9 +21,9 @@ from plugins.options import AnySecret, InvalidOption, MaybeSecret, Secret, about
 Send = Callable[[Request], Awaitable[Answer]]
 
 EARLY = 30.0
-"""Seconds before a token expires at which a new one is fetched."""
+"""A token is renewed this many seconds before it expires."""
 SHARED = 3600.0
-"""Seconds for which the cache has a token, at most."""
+"""The longest time that a token is cached, in seconds."""
 MOST = 1000
 """Sessions that a process keeps."""
 
@@ -62,7 +62,7 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         about("The body of the request that signs in.", {"user": "reader", "password": {"secret": "PW"}}),
     ] = None
     take: Annotated[
-        str, about("Where the answer has the token. A login without it uses cookies.", "data.token")
+        str, about("The path of the token in the response. Without it, a login uses cookies.", "data.token")
     ] = ""
 
     def __post_init__(self) -> None:
@@ -80,7 +80,7 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """What a sign-in gave. `until`: seconds since the epoch at which it expires, if that is known."""
+    """The result of a sign-in. `until`: seconds since the epoch at which it expires, if that is known."""
 
     token: str = ""
     headers: Mapping[str, str] = {}
@@ -103,7 +103,7 @@ class Session:
         return self._auth.type in ("oauth2", "login")
 
     async def grant(self, send: Send, cache: Cache, *, refused: Grant | None = None) -> Grant:
-        """What to send along. `refused`: a grant that the API no longer takes."""
+        """The credentials for a request. `refused`: a grant that the API no longer accepts."""
         async with self._lock:
             grant = self._grant
             if grant is None or grant is refused or self._clock() > grant.until - EARLY:

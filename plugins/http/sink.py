@@ -1,10 +1,10 @@
 """Webhooks: posts the records to a URL.
 
 A request holds up to `batch` records. It has a key that stays the same when the request is repeated, so that the
-receiver can ignore it. With a `secret` requests are signed as Standard Webhooks (standardwebhooks.com).
+receiver can ignore duplicates. With a `secret` requests are signed as Standard Webhooks (standardwebhooks.com).
 
-A webhook cannot store positions, so the shard continues where its last report was. Each batch is committed at once;
-after a crash or a failure only the last ones are sent again.
+A webhook cannot store positions, so the shard continues from its last reported position. Each batch is committed at
+once; after a crash or a failure only the last ones are sent again.
 """
 
 import base64
@@ -37,7 +37,7 @@ from plugins.http.template import misspelt, place, places
 from plugins.options import AnySecret, InvalidOption, MaybeSecret, Secret, about
 
 INVALID = frozenset({400, 422})
-"""With these the receiver refuses a record. For several records nobody knows which one it means."""
+"""Statuses that refuse a record. If a request has several records, the refused one is unknown."""
 
 
 class WebhookOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -89,8 +89,7 @@ class WebhookSink:
         self._shard = [context.task, context.run, context.shard]
         self._start: Position = None
         self._sent: set[int] = set()
-        """Records of the batch from `_start` that are delivered, by identity. It is written again without refused
-        ones."""
+        """The ids of delivered records in the batch at `_start`. After a refusal the batch is written again."""
         return context.resume
 
     async def write(self, batch: Batch) -> None:

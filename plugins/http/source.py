@@ -43,7 +43,7 @@ DONE: State = {"done": True}
 
 
 class Window(NamedTuple):
-    """The time of one request. `around`: what positions in it have in common. `after`: the position after it."""
+    """The time span of one request. `around`: what positions in it have in common. `after`: the position after it."""
 
     since: Any
     until: Any
@@ -63,7 +63,7 @@ class HttpCollector:
 
     @staticmethod
     def hosts(options: HttpOptions) -> list[str]:
-        """All but URLs that a response names, because requests to another origin get no credentials."""
+        """Leaves out URLs that come from a response, because requests to another origin get no credentials."""
         return [address for address in addresses(options) if not address.startswith("{parent")]
 
     async def initialize(self, context: PluginContext) -> None:
@@ -82,7 +82,7 @@ class HttpCollector:
         await self._client.warm(origin(self._options.endpoints[0].url))
 
     async def check(self) -> None:
-        """Make the first request. One that changes something, such as the order of a report, is left out."""
+        """Make the first request. Skip it if it has side effects, such as ordering a report."""
         if self._levels.orders_nothing:
             await self._first_records()
 
@@ -96,7 +96,7 @@ class HttpCollector:
         return [Stream(name=name, fields=fields, key=("id",) if 0 < len(known) == len(records) else ())]
 
     async def _first_records(self) -> list[Record]:
-        """The first records of the source; of yesterday, if requests name a time."""
+        """The first records of the source. Requests that name a time ask for the last 24 hours."""
         now = self._context.clock()
         values = {"now": _instant(now), "since": _instant(now - 86_400), "until": _instant(now)}
         async with contextlib.aclosing(self._levels.pages({}, values)) as turns:

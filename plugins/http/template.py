@@ -1,8 +1,8 @@
 """Places values into requests: `{cursor}` in a parameter, `{since:%Y-%m-%d}` in a URL, `{page}` in a JSON body.
 
 A placeholder is a name from NAMES, with an optional format after a colon. Other text in braces stays as it is,
-because bodies contain braces of their own, for example in GraphQL. If a placeholder has no value, the whole text has
-none, and the parameter, header or field of the body that holds it is left out.
+because bodies contain braces of their own, for example in GraphQL. If a placeholder has no value, the whole text has no
+value, and the parameter, header or field of the body that holds it is left out.
 """
 
 import re
@@ -34,12 +34,12 @@ def places(template: Any) -> dict[str, str | None]:
 
 
 def misspelt(template: Any) -> str | None:
-    """What is wrong with a text that looks like a placeholder but is none; None if there is no such text."""
+    """What is wrong with a text that looks like a placeholder but is not one; None if there is no such text."""
     for text in _texts(template):
         match = _ALONE.fullmatch(text)
         if match is not None and not _PLACE.fullmatch(text):
             near = nearest(match[1], NAMES)
-            return f"{text} is no placeholder" + (f"; did you mean {{{near}}}?" if near else "")
+            return f"{text} is not a placeholder" + (f"; did you mean {{{near}}}?" if near else "")
     return None
 
 

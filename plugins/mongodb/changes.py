@@ -1,8 +1,8 @@
 """Follows the changes of a MongoDB collection.
 
-The first run begins with the documents that are there. Before it reads them, it notes the place in the change stream,
-and goes on from there afterwards. So no change is missed. A document that changed meanwhile comes twice, the newer one
-last.
+The first run begins with the existing documents. It notes its place in the change stream before it reads them, and
+continues from there afterwards. So no change is missed. A document that changed meanwhile comes twice, with the newer
+version last.
 
 A position has the resume token of the change stream. While documents are read, it also has the `_id` of the last one.
 """
@@ -32,7 +32,7 @@ KINDS = {"insert": "insert", "update": "update", "replace": "update", "delete": 
 PAUSE = 1.0
 """Seconds for which changes are gathered into one batch."""
 KEPT = 60.0
-"""Seconds without a change after which the position moves all the same, because MongoDB forgets old tokens."""
+"""Seconds without a change after which the position moves anyway, because MongoDB forgets old tokens."""
 _RAW: CodecOptions[RawBSONDocument] = CodecOptions(document_class=RawBSONDocument)
 
 
@@ -40,14 +40,14 @@ class MongoChangesOptions(MongoOptions, kw_only=True):
     """What to follow."""
 
     existing: Annotated[
-        bool, about("Whether the first run begins with the documents that are there already.", False)
+        bool, about("Whether the first run begins by reading the existing documents.", False)
     ] = True
     idle: Idle = 5.0
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
 class _Part(NamedTuple):
-    """Records, and the place after them: `{"token": ...}`, while documents are read also `"after"`, an `_id`."""
+    """Records, and the place after them: `{"token": ...}`, plus an `_id` in `"after"` during the initial read."""
 
     end: dict[str, Any]
     records: list[Record]
@@ -70,7 +70,7 @@ class MongoChanges(MongoCollector):
         return [ShardPlan(key="0")]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """The documents that are there, if nothing was collected before, then the changes until there are no more."""
+        """Yields the existing documents if nothing was collected before, then the changes until there are no more."""
         options: MongoChangesOptions = self._context.options
         since = context.request.since
         known = context.resume or (None if since is None else since.value)
@@ -105,7 +105,7 @@ async def _parts(
 ) -> AsyncIterator[_Part]:
     token = place["token"]
     if context.resume is None:
-        yield _Part(place, [], [])  # so that another attempt goes on from the same token
+        yield _Part(place, [], [])  # so that another attempt continues from the same token
     if "after" in place and (last := await highest(collection, "_id")) is not None:
         left = functools.partial(after, end=last)
         async for page, document in pages(collection, left, place["after"], context):
@@ -162,7 +162,7 @@ def _with(part: _Part, change: RawBSONDocument) -> _Part:
 
 
 def _time(event: dict[str, Any]) -> str:
-    """When the change happened. Servers before 6.0 tell only the second."""
+    """When the change happened. Servers before 6.0 report only whole seconds."""
     if "wallTime" in event:
         return str(event["wallTime"])
     moment = dt.datetime.fromtimestamp(event["clusterTime"]["$timestamp"]["t"], dt.UTC)

@@ -27,7 +27,7 @@ PATIENCE = 10_000
 
 AUTHENTICATION_FAILED, UNAUTHORIZED, HISTORY_LOST, NO_REPLICA_SET = 18, 13, 286, 40573
 FINAL = {2, 9, 14, 59, 121, 10334, 11000}
-"""Codes of errors that a retry does not mend: a wrong query, a rule of the collection, a document that is too large."""
+"""Codes of errors that a retry cannot fix: an invalid query, a rule of the collection, an oversized document."""
 
 
 class MongoOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -97,7 +97,7 @@ class Mongo:
         return (await self.client()).get_default_database()[self._options.collection]
 
     async def collections(self) -> "list[Collection]":
-        """Those that the user may read."""
+        """The collections that the user may read."""
         database = (await self.client()).get_default_database()
         names = await database.list_collection_names(authorizedCollections=True)
         return [database[name] for name in sorted(names) if not name.startswith(("system.", INTERNAL))]

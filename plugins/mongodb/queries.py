@@ -34,14 +34,14 @@ def _kind(value: Any) -> type[Any]:
 
 
 def at_most(field: str, value: Any) -> Filter:
-    """All documents but those with a higher value of the same kind."""
+    """All documents except those with a higher value of the same kind."""
     return {"$nor": [{field: {"$gt": value}}]}
 
 
 def near(field: str, low: Any, high: Any = None) -> Filter:
     """At least the documents whose field has a value in `[low, high)`, as `plugins.ordering` compares.
 
-    A value may have another type than its bounds: an instant may be a date or text. So the result may contain more, and
+    A value may differ in type from its bounds: an instant may be a date or text. So the result may contain more, and
     the caller has to look at each document.
     """
     key, end = ordering.parse(low), ordering.parse(high)

@@ -53,7 +53,7 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
     types: Annotated[
         dict[str, Kind],
         about(
-            "Fields that get a type which JSON does not have. A dot leads into objects and lists.",
+            "Fields to store with a type that JSON lacks. A dot leads into objects and lists.",
             {"_id": "id", "paid_at": "date", "items.price": "decimal"},
         ),
     ] = msgspec.field(default_factory=dict)
@@ -127,7 +127,7 @@ class MongoSink:
             await publish(await self._mongo.collection(), run)
 
     async def erase(self, erasure: Erasure) -> int:
-        """Only what is published."""
+        """Erases published records only."""
         if erasure.field.startswith("$"):  # an operator, which may match every document
             return 0
         wanted = {"$or": [{erasure.field: condition} for condition in _conditions(erasure)]}
@@ -222,7 +222,7 @@ class MongoSink:
         *,
         session: "AsyncClientSession | None" = None,
     ) -> None:
-        """Move the position and count the records. `mark`: of the staged records that belong to this step."""
+        """Move the position and count the records. `mark`: identifies the staged records of this step."""
         change: dict[str, Any] = {
             "$set": {"position": encoded(to), "high": encoded(self.high)},
             "$inc": {"records": count},

@@ -4,7 +4,7 @@ A run is cut into ranges of `_id`, which are read in parallel. The cuts come fro
 kind of `_id`. A position is the `_id` of the last document read.
 
 A full run ends at the highest `_id` that existed when it was planned. An incremental run also leaves out documents
-whose field has risen above the highest value of that moment. They changed while the run was reading, and the next run
+whose field has risen above the highest value at planning time. They changed while the run was reading, and the next run
 collects them. Otherwise the cursor would pass documents that changed after they were read.
 """
 
@@ -153,7 +153,7 @@ async def pages(
     """The documents as BSON, page by page, each page with its last document, as the driver returns it.
 
     `left(low)`: the filter for the documents after this `_id`. The server sends up to 16 MB at once. So the query asks
-    for few documents first, and begins anew if another number would fill a page better.
+    for few documents first, and restarts if a different count would fill a page better.
 
     Where a page ends depends only on the documents, so a second reading from the same position gives the same pages.
     """

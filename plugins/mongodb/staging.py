@@ -11,7 +11,7 @@ records whose mark is not stored were never committed, and publishing leaves the
     dropped    a newer run was published first; the records of this run were discarded
 
 Publishing is one aggregation, which MongoDB applies as a whole. Its last step fails if the run may no longer be
-published, so a node that was frozen on the way cannot overwrite a newer result.
+published, so a node that was paused midway cannot overwrite a newer result.
 """
 
 import hashlib
@@ -171,7 +171,7 @@ async def _marks(target: "Collection", run: RunSummary) -> list[ObjectId]:
 
 
 async def _drop(target: "Collection", run: dict[str, Any], *, replaces: bool) -> None:
-    """Discard what an older run has left. If its records are thereby missing from the result, it is remembered."""
+    """Discard the leftovers of an older run. If the result then lacks its records, mark the run as dropped."""
     await _staged(target, run["task"], run["run"]).drop()
     runs, own = target.database[RUNS], {"_id": run["_id"]}
     if replaces or run["state"] == "complete":

@@ -127,7 +127,7 @@ def hidden_types(document: dict[str, Any]) -> dict[str, str]:
 
 
 def _exact(value: Any) -> Any:
-    """A number with many digits. One with more than 34 becomes text."""
+    """Encodes a Decimal as Decimal128, or as text if it has more than 34 digits."""
     if not isinstance(value, Decimal):
         return value
     try:
@@ -161,7 +161,7 @@ _KINDS: dict[str, Kind] = {"timestamp": "date", "binary": "binary", "decimal": "
 def _date(value: Any) -> dt.datetime:
     key = ordering.parse(value)
     if key is None or key[0] != ordering.INSTANT:
-        raise ValueError("it is no instant")
+        raise ValueError("it is not a time")
     return ordering.EPOCH + dt.timedelta(microseconds=key[1] // 1000)
 
 

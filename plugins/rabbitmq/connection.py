@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 SCHEMES = {"amqp": 5672, "amqps": 5671}
 PATIENCE = 30.0
-"""Seconds for any answer of the server."""
+"""Seconds to wait for any response from the server."""
 
 logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # it logs each error that it raises, with a traceback
 

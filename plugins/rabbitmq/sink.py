@@ -1,6 +1,6 @@
 """Publishes records to a RabbitMQ exchange.
 
-Records are published as they come, and a commit waits until the server has confirmed them. The server keeps no position
+Records are published as they come, and `write` waits until the server has confirmed them. The server keeps no position
 for the sink. So after a crash the records since the last commit are published again, with the same `message_id`.
 """
 
@@ -30,7 +30,7 @@ class RabbitSinkOptions(RabbitOptions, kw_only=True):
 
     exchange: Annotated[
         str,
-        about("The exchange. It must exist. By default the server's own, which knows each queue.", "shop"),
+        about("The exchange. It must exist. The default exchange routes by queue name.", "shop"),
     ] = ""
     routing_key: Annotated[
         str,
@@ -93,7 +93,7 @@ class RabbitSink:
         """Nothing is left to do: `write` waits for the confirmations."""
 
     async def publish(self, run: RunSummary) -> None:
-        """The messages are there already."""
+        """Nothing to do: the messages are already published."""
 
     async def shutdown(self) -> None:
         await self._rabbit.close()

@@ -1,7 +1,7 @@
 """Takes messages from a RabbitMQ queue.
 
 The server forgets a message when it is acknowledged. That happens after all sinks have stored it, so no message is
-lost. If the node dies between the two, the server gives the message again.
+lost. If the node dies between the two, the server redelivers the message.
 
 A position is `COUNT.CHANNEL.TAG`: how many messages the run has taken, and the last one on its channel.
 """
@@ -38,7 +38,7 @@ Property = Literal[
 HELD = 16_000_000
 """Bytes of messages that the server may send before they are acknowledged."""
 FEWEST, MOST = 100, 10_000
-"""Messages that it may send: at first, and at most. With more, a commit would take long."""
+"""The initial and the maximum number of unacknowledged messages. With more, a commit would take long."""
 
 GATHERED = 0.02
 """Seconds for which messages are gathered into one batch. They arrive one by one."""
@@ -55,7 +55,7 @@ class RabbitSourceOptions(RabbitOptions, kw_only=True):
     ] = msgspec.field(default_factory=dict)
     idle: Idle = 5.0
     limit: Annotated[
-        Annotated[int, msgspec.Meta(ge=1)] | None, about("End the run after so many messages.", 10_000)
+        Annotated[int, msgspec.Meta(ge=1)] | None, about("End the run after this many messages.", 10_000)
     ] = None
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
@@ -93,7 +93,7 @@ class RabbitCollector:
         return [ShardPlan(key="0")]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """Batches of the messages that are there, until none comes for a while."""
+        """Yields batches of messages until the queue has been idle for a while."""
         position = context.resume
         count = int(str(position).partition(".")[0]) if position else 0
         with explained(self._options):
@@ -120,12 +120,12 @@ class RabbitCollector:
 
     @property
     def full(self) -> bool:
-        """Whether the server soon stops sending, because too many messages are not acknowledged."""
+        """Whether the server will soon stop sending, because too many messages are not acknowledged."""
         return 2 * self._open >= self._window
 
     async def acknowledge(self, position: Position) -> None:
         _, session, tag = str(position).split(".")
-        if session != self._session:  # of an earlier attempt: the server has given these messages again
+        if session != self._session:  # from an earlier attempt: the server has redelivered these messages
             return
         with explained(self._options):
             channel = await self._rabbit.channel()
@@ -133,11 +133,11 @@ class RabbitCollector:
             self._open = 0
 
     async def shutdown(self) -> None:
-        """The server gives the messages that are not acknowledged to others."""
+        """The server redelivers unacknowledged messages to other consumers."""
         await self._rabbit.close()
 
     async def _consume(self, wanted: int) -> None:
-        """Let the server send about so many messages before they are acknowledged."""
+        """Let the server send about this many messages before they are acknowledged."""
         if self._consumer and self._window // 2 <= wanted <= self._window * 2:
             return
         channel = await self._rabbit.channel()
@@ -148,7 +148,7 @@ class RabbitCollector:
         self._consumer, self._window = str(begun.consumer_tag), wanted
 
     async def _take(self, context: CollectContext, count: int) -> "list[DeliveredMessage]":
-        """The messages that have arrived, at least one. No message: the run is over."""
+        """The messages that have arrived, at least one. An empty list ends the run."""
         limit, idle = self._options.limit, self._options.idle
         most = context.batch_records if limit is None else min(context.batch_records, limit - count)
         if most <= 0:
@@ -175,7 +175,7 @@ class RabbitCollector:
         if message is None:
             closing = (await self._rabbit.channel()).closing
             if closing.done():
-                closing.result()  # raises why
+                closing.result()  # raises the cause
             raise Retryable(
                 f"the server no longer delivers from the queue {self._options.queue!r}: was it deleted?"
             )

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 SCHEMES = ("redis", "rediss")
 PORT = 6379
 PATIENCE = 30.0
-"""Seconds for any answer of the server."""
+"""Seconds to wait for any response from the server."""
 
 
 class RedisOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -80,8 +80,8 @@ def _at(address: str, kind: Any) -> Any:
 class Cancellation:
     """Notices that the current task was cancelled, even if the driver has swallowed the error.
 
-    The driver sends with `asyncio.wait_for`. Before Python 3.12 that drops a cancellation that comes as the sending
-    ends. An idle source would then ignore a pause until its next record.
+    The driver sends with `asyncio.wait_for`. Before Python 3.12 that drops a cancellation that arrives just as the send
+    completes. An idle source would then ignore a pause until its next record.
     """
 
     def __init__(self) -> None:
@@ -95,7 +95,7 @@ class Cancellation:
 
 
 class RedisSource:
-    """What all Redis sources share. Each reads one shard."""
+    """The base class of all Redis sources. Each reads one shard."""
 
     sharded = False
     harmless = frozenset({"idle", "password"})

@@ -57,7 +57,7 @@ class RedisCollector(RedisSource):
             return [Stream(name=self._options.keys, key=("_key",), records=count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """A batch may have no records: the pattern is compared after a page was taken."""
+        """A batch may have no records: Redis applies the pattern after it fetches a page."""
         position, count = context.resume, min(PAGE, context.batch_records)
         with explained(self._options):
             redis = await self._connection.redis()

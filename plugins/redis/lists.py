@@ -1,9 +1,9 @@
 """Takes the elements of a Redis list, as from a queue.
 
-Elements move to a second list, `KEY:taken:TASK:READER`, and are removed there when all sinks have stored them. What a
-dead reader has left in its list goes back when the next one begins. So no element is lost.
+Elements move to a second list, `KEY:taken:TASK:READER`, and are removed there when all sinks have stored them. If a
+reader dies, the next reader moves its elements back. So no element is lost.
 
-A position is `COUNT.READER`: how many elements the run has taken, and by which reader the last ones were taken.
+A position is `COUNT.READER`: how many elements the run has taken, and which reader took the last ones.
 """
 
 import asyncio
@@ -76,7 +76,7 @@ class RedisList(RedisSource):
             return [Stream(name=self._options.key, records=count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """Elements until there are no new ones for a while."""
+        """Yields elements until the list has been idle for a while."""
         options, clock = self._options, asyncio.get_running_loop().time
         position, begun = context.resume, int(str(context.resume or 0).partition(".")[0])
         cancellation = Cancellation()
@@ -145,7 +145,7 @@ class RedisList(RedisSource):
         await redis.srem(self._readers, reader)
 
     async def _take(self, redis: "Redis", most: int) -> list[bytes]:
-        """The next elements. None: there were none for a second."""
+        """The next elements, or an empty list if none arrived within a second."""
         key, taken, side = self._options.key, self._taken(self._reader), self._options.side.upper()
         found: Any = await redis.register_script(_MOVE)([key, taken], [f"{side[0]}POP", min(most, AT_ONCE)])
         if not found:

@@ -1,7 +1,7 @@
 """Writes records to Redis: as hashes, as entries of a stream, or as elements of a list.
 
 A commit goes batch by batch. Each batch is one transaction with its position, so it is stored exactly once. The
-position of a shard is the hash `_collect:TASK:RUN:SHARD:TARGET`. It expires when it was not used for a long time.
+position of a shard is the hash `_collect:TASK:RUN:SHARD:TARGET`. It expires after a long time without use.
 """
 
 import re
@@ -50,7 +50,7 @@ class RedisSinkOptions(RedisOptions, kw_only=True):
     stream: Annotated[str | None, about("Add each record to this stream.", "orders")] = None
     max_length: Annotated[
         Annotated[int, msgspec.Meta(ge=1)] | None,
-        about("Keep about so many entries in the stream.", 1_000_000),
+        about("Keep about this many entries in the stream.", 1_000_000),
     ] = None
 
     def __post_init__(self) -> None:
@@ -115,7 +115,7 @@ class RedisSink:
                 expected = step.end
 
     async def publish(self, run: RunSummary) -> None:
-        """Records are visible from their commit on."""
+        """Nothing to do: records are visible once they are committed."""
 
     async def erase(self, erasure: Erasure) -> int:
         if (template := self._options.hash) is None:

@@ -19,16 +19,14 @@ if TYPE_CHECKING:
     from redis.asyncio import Redis
 
 PAUSE = 1.0
-"""Seconds to wait for new entries before the position is looked at again."""
+"""Seconds to wait for new entries before checking again."""
 
 
 class RedisStreamOptions(RedisOptions, kw_only=True):
     """What to read."""
 
     key: Annotated[str, about("The key of the stream.", "orders", min_length=1)]
-    existing: Annotated[
-        bool, about("Whether the first run begins with the entries that are there already.", False)
-    ] = True
+    existing: Annotated[bool, about("Whether the first run begins with the existing entries.", False)] = True
     idle: Idle = 5.0
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
@@ -53,7 +51,7 @@ class RedisStream(RedisSource):
             return [Stream(name=self._options.key, key=("_id",), records=count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """Entries until there are no new ones for a while."""
+        """Yields entries until the stream has been idle for a while."""
         options, since = self._options, context.request.since
         known = context.resume or (since.value if since is not None else None)
         clock, position = asyncio.get_running_loop().time, context.resume

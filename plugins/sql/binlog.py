@@ -36,7 +36,7 @@ _SETTINGS = {
 class Place(msgspec.Struct, frozen=True, omit_defaults=True):
     """A place in the log: `rows` changed rows after the offset `at` of `file`, which lies between two transactions.
 
-    `copying`: the rows that were there before are still being read. `after`: the key of the last one.
+    `copying`: the existing rows are still being read. `after`: the key of the last one.
     """
 
     file: str
@@ -91,7 +91,7 @@ async def end_of_log(db: Mysql) -> Place:
 async def follow(
     db: Mysql, log: Mysql, table: tuple[str, str], key: Sequence[Column], place: Place, most: int
 ) -> AsyncIterator[Changes]:
-    """The changes of a table after `place`, about `most` at once. Without changes nothing but a place, once a second.
+    """The changes of a table after `place`, about `most` at once. When idle, yields only a place, once a second.
 
     `log`: a connection for the log alone. `db`: a connection that may be used until the next change is asked for.
     """
@@ -132,7 +132,7 @@ def _order(place: Place) -> tuple[int, str, int]:
 
 
 def _after(event: Any, place: Place, table: tuple[str, str]) -> Place:
-    """The place after an event that is not about rows. After most it lies between two transactions."""
+    """The place after an event that is not about rows. For most events it is between two transactions."""
     if isinstance(event, RotateEvent):
         same = (event.next_binlog, event.position) == (
             place.file,

@@ -1,10 +1,10 @@
 """Follows the changes of a MySQL or MariaDB table.
 
 The binary log names the rows that changed. Their values are read from the table, as every source reads them. So a row
-that changed several times in a moment comes once, as it is now, and a row that is no longer there was deleted.
+that changed several times in quick succession comes once, as it is now, and a row that is no longer there was deleted.
 
-The first run begins with the rows that are there. Before it reads them, it notes the place in the log, and goes on
-from there afterwards. So no change is missed. A row that changed meanwhile comes twice, the newer one last.
+The first run begins with the existing rows. It notes its place in the log before it reads them, and continues from
+there afterwards. So no change is missed. A row that changed meanwhile comes twice, with the newer version last.
 """
 
 import time
@@ -45,9 +45,7 @@ class MysqlChangesOptions(SqlOptions):
     """What to follow."""
 
     table: Annotated[str, about("The table. It needs a primary key.", "orders")]
-    existing: Annotated[
-        bool, about("Whether the first run begins with the rows that are there already.", False)
-    ] = True
+    existing: Annotated[bool, about("Whether the first run begins with the existing rows.", False)] = True
     idle: Idle = 5.0
     stream: Annotated[str, about("A label for the records. By default the name of the table.", "orders")] = ""
 
@@ -91,7 +89,7 @@ class MysqlChanges:
         return [ShardPlan(key="0")]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """The rows that are there, if nothing was collected before, then the changes until there are no more."""
+        """Yields the existing rows if nothing was collected before, then the changes until there are no more."""
         db = await self._connected()
         one, position = await self._relation(db), context.resume
         fields = {column.name: column.kind for column in one.columns.values()}
@@ -142,7 +140,7 @@ class MysqlChanges:
         else:
             place = msgspec.convert(known, Place)
         if context.resume is None:
-            yield [], place  # so that another attempt goes on from the same place
+            yield [], place  # so that another attempt continues from the same place
         if place.copying:
             async for portion in Scan(db, one, one.key).portions(place.after, None, context.batch_records):
                 place = msgspec.structs.replace(place, after=portion.end)
@@ -159,7 +157,7 @@ class MysqlChanges:
 
 
 async def _current(db: "Mysql", one: Relation, rows: "Mapping[tuple[Any, ...], Change]") -> list[Record]:
-    """The rows with these keys as they are now. Those that are gone come first, with their keys only."""
+    """The rows with these keys as they are now. Deleted rows come first, with their keys only."""
     if not rows:
         return []
     scan = Scan(db, one, one.key, [matching(db, one.key, rows)])
@@ -175,9 +173,9 @@ async def _current(db: "Mysql", one: Relation, rows: "Mapping[tuple[Any, ...], C
 
 
 def _described(kind: str, change: "Change | None") -> Record:
-    """The fields that tell of the change."""
+    """The fields that describe the change."""
     if change is None:  # the server finds a row by another spelling of its key
         return {CHANGE: "update", CHANGED_AT: None}
     moment = datetime.fromtimestamp(change.time, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    again = "insert" if change.kind == "delete" else change.kind  # deleted, and there again
+    again = "insert" if change.kind == "delete" else change.kind  # deleted, then inserted again
     return {CHANGE: kind or again, CHANGED_AT: moment}

@@ -3,9 +3,10 @@
 Fields that hold numbers or times are compared by the database, which can use an index. `plugins.ordering` compares
 all others row by row: text, and the columns of SQLite, whose values each have a type of their own.
 
-Rows without a place. A cursor cannot tell new rows from old ones if their field is null or of another kind than the
-cursor, or a time in the future. If every sink recognises records by a key, each run collects these rows again.
-Otherwise `ties` collects each of them once. If they are too many for that, each run makes dead letters of them.
+Rows without a place. A row has no place in the order if its field is null, a time in the future, or a different kind of
+value than the cursor. A cursor cannot tell whether such a row is new. If every sink recognises records by a key, each
+run collects these rows again. Otherwise `ties` collects each of them once. If there are too many for that, each run
+turns them into dead letters.
 """
 
 import math
@@ -36,7 +37,7 @@ def is_known(column: Column) -> Condition:
 
 
 def unplaced(db: Database, column: Column, latest: str) -> Condition:
-    """The rows that have no place in the order of the column: without a value, or with times from `latest` on."""
+    """The rows that have no place in the order of the column: null, or a time at or after `latest`."""
     return either([is_null(column), *([compared(db, column, ">=", latest)] if latest else [])])
 
 
@@ -76,10 +77,10 @@ class Sifted(NamedTuple):
 
 
 class RowFilter:
-    """Selects rows that the database did not select. `native`: it has compared those that are not null.
+    """Filters the rows that the database cannot filter. `native`: the database has compared the non-null values.
 
-    `until`: the highest value that belongs to the run; `below`: not even this one. `latest`: times from here on have no
-    place; "": there are none. `apart`: another shard collects the rows without a place.
+    `until`: the highest value that belongs to the run; `below`: `until` itself is excluded. `latest`: times at or after
+    this have no place; "": there are none. `apart`: another shard collects the rows without a place.
     """
 
     def __init__(
@@ -139,7 +140,7 @@ class RowFilter:
         return False if same else None
 
     def _high(self, records: list[Record]) -> Any:
-        """The highest value, if some are in the future; "" stands for none."""
+        """The highest value that is not in the future, or "" if all are. None if no value is in the future."""
         values = [record[self._field] for record in records]
         rest = [value for value in values if not self._ahead(value)]
         return None if len(rest) == len(values) else ordering.High().over(rest).best or ""
@@ -151,7 +152,7 @@ class RowFilter:
         )
 
     def _dropped(self, records: list[Record]) -> list[Dropped]:
-        """Rows without a value are in no range, which is nothing to warn of."""
+        """Rows without a value are in no range, which needs no warning."""
         counts = Counter(map(self._describe, records))
         examples = {self._describe(record): record[self._field] for record in records}
         return [

@@ -12,13 +12,13 @@ from plugins.sql import kinds
 from plugins.sql.database import Column, Database, Table
 
 Values = Mapping[str, Sequence[Any]]
-"""Field -> its values, one a record."""
+"""Field -> its values, one per record."""
 Kinds = Mapping[str, str]
 
 NAME = 190
 """Characters of a column that holds a name."""
 TRIES = 5
-"""Attempts at a change of a table. Other shards may be changing it too."""
+"""Attempts to alter a table. Other shards may be changing it too."""
 
 
 def columnar(records: Sequence[Record]) -> dict[str, Sequence[Any]]:
@@ -86,7 +86,7 @@ class Fitter:
         return await self._changed(name, changes)
 
     async def extend(self, name: str, other: Table, without: str) -> Table:
-        """The table, after it was changed to hold the rows of another, but for one column."""
+        """The table, after it was changed to hold the rows of `other`, except for the column `without`."""
         columns = {field: column for field, column in other.columns.items() if field != without}
 
         def changes(table: Table | None) -> list[str]:
@@ -135,7 +135,7 @@ class Fitter:
         raise Permanent(f"table {name}: cannot be made to hold the records", code="column")
 
     def _wanted(self, field: str, values: Sequence[Any], hints: Kinds) -> str | None:
-        """The kind of a new column. None: all values are null, and nothing else tells its kind."""
+        """The kind of a new column. None: all values are null, and nothing else indicates its kind."""
         if field in self._types or not self._db.typed:
             return self._types.get(field, "")
         if field in hints and kinds.takes(
@@ -182,7 +182,7 @@ class Fitter:
         return ", ".join(map(self._db.quoted, names))
 
     def _check_names(self, table: str, fields: Sequence[str]) -> None:
-        """Raises Permanent if the database cannot tell two fields apart, or would cut a name."""
+        """Raises Permanent if the database cannot tell two fields apart, or would truncate a name."""
         if len(set(map(self._db.folded, fields))) < len(fields):
             raise Permanent(
                 f"two fields differ only in upper and lower case; {self._db.name} cannot tell such columns apart, "

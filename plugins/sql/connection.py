@@ -86,7 +86,7 @@ async def connected(context: PluginContext, *, writes: bool = False) -> Database
 
 
 def server(access: Access) -> Database:
-    """A database of a server. It is not connected yet."""
+    """The `Database` for a server, not yet connected."""
     if access.place.dialect == "mysql":
         from plugins.sql.mysql import Mysql
 

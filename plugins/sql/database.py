@@ -41,7 +41,7 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Index(NamedTuple):
-    """An index of a table. `solid`: no column of it allows nulls."""
+    """An index of a table. `solid`: none of its columns allows nulls."""
 
     columns: tuple[str, ...]
     unique: bool
@@ -49,8 +49,8 @@ class Index(NamedTuple):
 
 
 class Table(msgspec.Struct, frozen=True, kw_only=True):
-    """A table or view as the database describes it. `key`: the columns that identify a row; none: there are no
-    such.
+    """A table or view as the database describes it. `key`: the columns that identify a row; empty if it has no such
+    columns.
     """
 
     columns: Mapping[str, Column]
@@ -81,7 +81,7 @@ class Database(abc.ABC):
     """One connection. It serves one statement at a time. All errors are CollectErrors that name the remedy."""
 
     name: ClassVar[str]
-    """For people."""
+    """The name to show in messages."""
     hidden: ClassVar[str] = ""
     """A column that identifies the rows of a table, but is not among its columns. "": there is none."""
 
@@ -92,15 +92,15 @@ class Database(abc.ABC):
     lock: ClassVar[str] = " FOR UPDATE"
     """The end of a SELECT whose rows nobody else may change or lock until the transaction ends."""
     share: ClassVar[str] = " FOR SHARE"
-    """The same, but others may lock the rows in this way too."""
+    """Like `lock`, but others may take the same shared lock."""
     longest: ClassVar[int] = 1000
     """Bytes of the name of a table or column."""
     exact_text: ClassVar[str] = "CAST({} AS TEXT)"
-    """A column as text in which case and accents count."""
+    """A column as text that compares case and accents exactly."""
     table_options: ClassVar[str] = ""
     """The end of CREATE TABLE."""
     any_conflict: ClassVar[bool] = False
-    """Whether an upsert changes the row with the same value in any unique index, not only in that of the key."""
+    """Whether an upsert changes the row with the same value in any unique index, not only in the key's index."""
 
     where: str
     """The server and database, for error messages; without credentials."""
@@ -144,7 +144,7 @@ class Database(abc.ABC):
 
     @abc.abstractmethod
     async def tables(self, schema: str | None) -> Mapping[str, int | None]:
-        """The tables of a schema, with about how many rows they have. `schema` None: that of the connection."""
+        """The tables of a schema, with about how many rows they have. `schema` None: the connection's schema."""
 
     @abc.abstractmethod
     async def table(self, schema: str | None, name: str) -> Table | None:
@@ -176,7 +176,7 @@ class Database(abc.ABC):
     ) -> None:
         """Insert many rows in a transaction. `columns`: name -> values as `encode` made them.
 
-        `key`: change rows with the same key instead. No two of the new rows have the same.
+        `key`: change rows with the same key instead. The new rows must have distinct keys.
         """
 
     @abc.abstractmethod
@@ -184,11 +184,11 @@ class Database(abc.ABC):
         """JSON values as `insert` takes them for this column."""
 
     def may_refuse(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
-        """A quick look at whether no column can hold some value of the records. `text`: them as JSON."""
+        """A quick check whether the records may have a value that no column can hold. `text`: their JSON."""
         return False
 
     def refusal(self, value: Any, text: bytes) -> str:  # noqa: ARG002 -- for others
-        """Why no column can hold this value. `text`: it as JSON. "": one can."""
+        """Why no column can hold this value. `text`: its JSON. Returns "" if the value can be stored."""
         return ""
 
     def type_of(self, kind: str, *, in_key: bool = False) -> str:

@@ -1,6 +1,6 @@
 """Chooses the kinds of columns that can hold given values without loss.
 
-A column gets the kind that the task or the source names, otherwise that of its values. If a value of another kind
+A column gets the kind that the task or the source names, otherwise the kind of its values. If a value of another kind
 comes later, the column becomes wider: integer, decimal, number, then text, which can hold everything.
 """
 
@@ -74,8 +74,8 @@ def _digits(kinds: Iterable[str]) -> str:
 def takes(column: Column, values: Sequence[Any], *, check: bool) -> bool:
     """Whether the column can hold the values without loss.
 
-    `check`: look at each value. Otherwise text counts as right for every column, because the database refuses what is
-    not, and only then is it worth the time.
+    `check`: look at each value. Otherwise text is assumed to fit every column. The database refuses text that does not
+    fit, and only then is the check worth its cost.
     """
     kind = base(column.kind)
     if kind in ("", "json"):

@@ -1,4 +1,4 @@
-"""MySQL and MariaDB, by the driver asyncmy.
+"""MySQL and MariaDB, through the driver asyncmy.
 
 Values are sent as literals that the driver escapes. Never give it a dict of values: it does not escape the keys
 (CVE-2025-65896).
@@ -44,10 +44,10 @@ CHUNK = 500
 FIXED = "BINARY"
 """`Column.type` of bytes of a fixed length. The binary log leaves out zeros at their end."""
 UTF8 = 4
-"""Bytes for which the server counts each character."""
+"""The bytes that the server counts per character."""
 NO_TABLE = 1146
 CLIENT, CANNOT_CONNECT = 2000, 2003
-"""Errors from CLIENT on are those of the driver: the connection broke."""
+"""Error numbers from CLIENT upwards come from the driver: the connection broke."""
 INSTANTS = ("timestamp", "datetime", "date")
 DATE = 10
 """Characters of a date without a time."""
@@ -122,7 +122,7 @@ _TYPES = {
 
 
 class Mysql(Database):
-    """`connect` first."""
+    """A connection to MySQL or MariaDB. Call `connect` first."""
 
     name = "MySQL"
     exact_text = "CAST(CAST({} AS CHAR) AS BINARY)"
@@ -134,7 +134,7 @@ class Mysql(Database):
     def __init__(self, access: Access) -> None:
         self.where = str(access.place)
         self.connection: Any = None
-        """The driver's, for the binary log."""
+        """The driver's connection, for reading the binary log."""
         self._access = access
         self._busy = False
         self._mariadb = False
@@ -222,7 +222,7 @@ class Mysql(Database):
             f"AND table_schema = coalesce({VALUE}, DATABASE()) ORDER BY table_name"
         )
         found = await self.rows(statement, schema)
-        return {name: count for name, count in found}  # noqa: C416 -- a row is no pair for the type checker
+        return {name: count for name, count in found}  # noqa: C416 -- mypy sees no pair in a row
 
     async def table(self, schema: str | None, name: str) -> Table | None:
         source = self.quoted(*filter(None, [schema, name]))
@@ -285,7 +285,7 @@ class Mysql(Database):
                 await self.run(f"{begin} {', '.join(rows)} {end}")
 
     async def _in_bulk(self, begin: str, columns: Sequence[Sequence[Any]], end: str) -> bool:
-        """MariaDB takes many rows as binary values, three times as fast. False: these rows are not suited."""
+        """MariaDB takes many rows as binary values, three times as fast. False: these rows do not qualify."""
         filled = [column for column in columns if column.count(None) < len(column)]
         if not filled:
             return False
@@ -403,7 +403,7 @@ def _time(text: str) -> str:
 
 
 def _room(field: Any) -> int | None:
-    """`Column.room`. Of columns with a fixed number of bytes that number."""
+    """`Column.room`. For a fixed-length binary column, its length in bytes."""
     if field.type_code in _BITS:
         return int(2 ** (_BITS[field.type_code] - (not field.flags & FLAG.UNSIGNED)) - 1)
     if field.type_code in (TYPE.VAR_STRING, TYPE.STRING):

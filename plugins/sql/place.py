@@ -20,14 +20,14 @@ SCHEMES: dict[str, Dialect] = {
 }
 EXAMPLES = ["mysql://user@host/database", "postgresql://user@host/database", "sqlite:root:path"]
 AROUND = ") AS collect_query"
-"""Follows a query, which stands in parentheses so that it can only be one statement that returns rows."""
+"""Follows a query, which is put in parentheses so that it can only be one statement that returns rows."""
 PORTS = {"mysql": 3306, "postgresql": 5432}
 
 Tls = Literal["auto", "on", "verify"]
 
 
 class Place(msgspec.Struct, frozen=True, kw_only=True):
-    """A database. `path`: of an SQLite file; the other fields are for servers."""
+    """A database. `path`: the SQLite file; the other fields are for servers."""
 
     dialect: Dialect
     path: str = ""
@@ -79,7 +79,7 @@ def parse(url: str) -> Place:
 class Access(msgspec.Struct, frozen=True, kw_only=True):
     """How to connect to a server. `timeout`: seconds that one statement may take.
 
-    `address`: of the host, if `[network]` has checked it.
+    `address`: the host's address, if `[network]` has checked it.
     """
 
     place: Place
@@ -110,7 +110,7 @@ def tls_context(access: Access) -> ssl.SSLContext:
 
 
 def unreachable(access: Access, error: BaseException) -> CollectError:
-    """No server answers, or not as `tls` wants it."""
+    """The error for a server that does not answer, or does not meet the `tls` setting."""
     place, tls = access.place, access.tls
     where = f"{place.host}:{place.port}"
     if (untrusted := certificate_error(where, error)) is not None:
@@ -125,7 +125,7 @@ def unreachable(access: Access, error: BaseException) -> CollectError:
 
 
 def _reason(error: OSError) -> str | None:
-    """In the words of the system. The event loop puts others around them."""
+    """The operating system's error text, without the wording that the event loop adds."""
     number = error.errno or 0
     return os.strerror(number) if number > 0 else error.strerror
 

@@ -1,7 +1,7 @@
-"""PostgreSQL, by the driver asyncpg.
+"""PostgreSQL, through the driver asyncpg.
 
-Columns whose type JSON does not have are read as text, which the server writes. Statements are not cached by name, so
-a pooler such as PgBouncer may stand between.
+Columns with a type that JSON lacks are read as text, formatted by the server. Statements are not cached by name, so
+a pooler such as PgBouncer may sit in between.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
@@ -80,7 +80,7 @@ _ERRORS: dict[str, tuple[type[CollectError], str, str]] = {
 
 
 class Postgresql(Database):
-    """`connect` first."""
+    """A connection to PostgreSQL. Call `connect` first."""
 
     name = "PostgreSQL"
     longest = 63
@@ -116,7 +116,7 @@ class Postgresql(Database):
             statement_cache_size=0,
         )
         with self._explained():
-            try:  # not the driver's mode "prefer": it would not tell the server's name, by which some hosts route
+            try:  # not the driver's mode "prefer": it omits the server name, which some hosts need for routing
                 self._connection = await connect(ssl=tls_context(access))
             except (OSError, asyncpg.InvalidAuthorizationSpecificationError) as error:
                 if access.tls != "auto" or "SSL" not in str(error):
@@ -156,7 +156,7 @@ class Postgresql(Database):
             return Page(rows)
 
     async def begin(self, *, read_only: bool) -> None:
-        """All settings are those of the transaction, because a pooler may give the connection to others after it."""
+        """All settings are local to the transaction, because a pooler may hand the connection to others afterwards."""
         with self._explained():
             await self._connection.execute(
                 f"BEGIN {'READ ONLY' if read_only else ''}; SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = ISO;"
@@ -179,7 +179,7 @@ class Postgresql(Database):
             f"AND relnamespace = coalesce({VALUE}::text, current_schema()::text)::regnamespace ORDER BY relname"
         )
         found = await self.rows(statement, schema and self.quoted(schema))
-        return {name: count for name, count in found}  # noqa: C416 -- a row is no pair for the type checker
+        return {name: count for name, count in found}  # noqa: C416 -- mypy sees no pair in a row
 
     async def table(self, schema: str | None, name: str) -> Table | None:
         source = self.quoted(*filter(None, [schema, name]))
@@ -225,8 +225,8 @@ class Postgresql(Database):
     async def insert(
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], key: Sequence[str] = ()
     ) -> None:
-        """COPY is the fastest way in. It cannot upsert, so then it fills a table that lives as long as the
-        transaction.
+        """COPY is the fastest way in. It cannot upsert, so an upsert copies into a temporary table that lasts until the
+        transaction ends.
         """
         if not key:
             await self._copy(schema, table, columns)
@@ -342,7 +342,7 @@ def _numbered(statement: str) -> str:
 
 
 def _exact(column: Column, modifier: int, solid: bool) -> Column:  # noqa: FBT001 -- a row of the catalogue
-    """The column of a table, of which more is known than of that of a query."""
+    """Adds the details that are known for a table's column but not for a query's."""
     changes: dict[str, Any] = {"nullable": not solid}
     if column.kind == "decimal" and modifier >= 0:
         changes["kind"], changes["json"] = decimal((modifier - 4) >> 16, (modifier - 4) & 0x7FF)

@@ -1,7 +1,7 @@
 """Moves the rows of a finished run from staging tables into the user's tables.
 
-The move is one transaction. The staging tables go afterwards, because MySQL ends a transaction that drops a table. If
-that does not happen, the next publish does it.
+The move is one transaction. The staging tables are dropped afterwards, because MySQL ends a transaction that drops a
+table. If that step is missed, the next publish drops them.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
@@ -64,8 +64,8 @@ class Publisher:
         return found
 
     async def _empty(self, name: str, *, first: bool) -> None:
-        """Delete the rows of earlier runs. Raises Permanent if this task has published none, so they are not its
-        own.
+        """Delete the rows of earlier runs. Raises Permanent if the table has rows although this task has never
+        published a run.
         """
         if await self._fitter.table(name) is None:
             return
@@ -96,7 +96,7 @@ class Publisher:
     async def _sweep(self) -> None:
         """Delete or mark the rows that earlier runs wrote and this full run has not seen.
 
-        If a newer run has begun, it has written some of them, and does this at its own end.
+        If a newer run has begun, it has written some of these rows, so the sweep is left to that run.
         """
         run = self._run
         [[newest]] = await self._state.rows(TARGETS, "run")
@@ -144,11 +144,11 @@ class Publisher:
     async def _check_complete(self) -> None:
         """Raises Retryable if committed records are missing, because somebody removed the tables.
 
-        That is so only if a shard has no position and the tables lack records. Either alone is normal: some shards
-        have no record, and with several sinks each may refuse other records.
+        Records count as missing only if a shard has no position and the tables lack records. Either alone is normal:
+        some shards have no record, and with several sinks each may refuse other records.
         """
         rows = await self._state.rows(POSITIONS, "shard, records", run=self._run.run)
-        found = {shard: records for shard, records in rows}  # noqa: C416 -- a row is no pair for the type checker
+        found = {shard: records for shard, records in rows}  # noqa: C416 -- mypy sees no pair in a row
         lost = sorted({*self._run.shards} - {*found})
         if lost and sum(found.values()) < self._run.records:
             raise Retryable(

@@ -11,7 +11,7 @@ from plugins.sql.place import AROUND
 
 
 class Relation(msgspec.Struct, frozen=True, kw_only=True):
-    """`source`: it stands after FROM. `key`: the columns that order the rows. `unique`: each row has its own key."""
+    """`source`: the SQL after FROM. `key`: the columns that order the rows. `unique`: each row has its own key."""
 
     name: str
     source: str
@@ -34,7 +34,7 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def table(db: Database, schema: str | None, name: str, key: Sequence[str]) -> Relation:
-    """A table or view. `key`: the user's; empty: the primary key, otherwise a unique index without nulls."""
+    """A table or view. `key`: the user's choice. If empty, use the primary key, or a unique index without nulls."""
     found = await db.table(schema, name)
     if found is None:
         known = list(await db.tables(schema))
@@ -61,7 +61,7 @@ async def table(db: Database, schema: str | None, name: str, key: Sequence[str])
 
 
 async def query(db: Database, text: str, key: Sequence[str]) -> Relation:
-    """A SELECT of the user."""
+    """The relation for a user's SELECT."""
     source = f"({text.strip().rstrip(';')}\n{AROUND}"  # \n ends a trailing comment
     async with db.transaction(read_only=True):  # some servers run the query to describe it
         found = await db.columns(source)

@@ -79,14 +79,14 @@ class Scan:
             await asyncio.gather(ahead, return_exceptions=True)
 
     async def positions(self, most: int) -> list[Position]:
-        """Those of the first rows."""
+        """The positions of the first `most` rows."""
         async with self._db.transaction(read_only=True):
             rows = await self._keys(None, None, f"ORDER BY {self._ordered()} LIMIT {most}")
         return [*map(self._as_position, rows)]
 
     async def edge(self, *, last: bool) -> Position:
-        """The position of the first or the last row. None: there are no rows. Raises Permanent if it is no
-        position.
+        """The position of the first or the last row. None: there are no rows. Raises Permanent if its key cannot serve
+        as a position.
         """
         direction = "DESC" if last else "ASC"
         async with self._db.transaction(read_only=True):
@@ -179,12 +179,12 @@ class Scan:
         return self._as_position([row[place] for place in self._places])
 
     def position_of(self, record: Record) -> Position:
-        """`record`: with all columns of the order."""
+        """The position of a record. It must have all columns of the order."""
         found = [record[column.name] for column in self._order]
         return found if len(found) > 1 else found[0]
 
     def _as_position(self, values: Sequence[Any]) -> Position:
-        """`values`: of the columns of the order, as the driver returned them."""
+        """`values`: the values of the ordering columns, as the driver returned them."""
         found = [
             value if column.json is None or value is None else column.json(value)
             for column, value in zip(self._order, values, strict=True)

@@ -33,12 +33,12 @@ LEAST = -(2**63)
 
 
 class Span(msgspec.Struct, omit_defaults=True):
-    """The rows of a shard. `by`: what orders them; "odd": the key, and only rows without a place in the order of the
-    field.
+    """The rows of a shard. `by`: what orders them. "odd" orders by the key and takes only the rows without a place in
+    the order of the field.
 
     `to`: the last position. `until`: the highest value of the field when the run was planned. `below`: the rows with
-    this value are in another shard. `latest`: times from here on have no place; "": there are none. `apart`: the rows
-    without a place are in another shard. `group`: only these rows.
+    this value are in another shard. `latest`: times at or after this have no place; "": there are none. `apart`: the
+    rows without a place are in another shard. `group`: only these rows.
     """
 
     by: Literal["key", "field", "odd"] = "key"
@@ -98,9 +98,9 @@ async def _incremental(
 
 
 async def _cuts(db: Database, one: Relation, request: CollectRequest) -> list[Position]:
-    """The positions between which about as many shards lie as the request wants.
+    """The boundaries of about as many shards as the request wants.
 
-    They may name the first column only. The first is that before the rows, so that people can see how far a shard is.
+    They may name only the first column. The first boundary precedes all rows, so that a shard's progress can be shown.
     """
     scan = Scan(db, one, one.key)
     high = await scan.edge(last=True)

@@ -6,7 +6,7 @@ finished shards into the user's table in one transaction. They are added to the 
 was published with some of its shards may be published again with more of them.
 
 Tables are created and changed before the transaction, because MySQL would end it. So two shards may do this at the
-same moment; each looks again if the other was first.
+same moment; the slower one then checks the table again.
 """
 
 import asyncio
@@ -38,11 +38,11 @@ from plugins.sql.writer import Gone, Pending, Writer
 
 STREAM = "{stream}"
 MOST = 20_000
-"""Records that wait for a commit. They are about 30 MB, and a transaction of less than a second."""
+"""The sink asks for a commit at this many records: about 30 MB, and a transaction of less than a second."""
 LARGE = 8 << 20
-"""Bytes of JSON that do the same."""
+"""The sink also asks for a commit at this many bytes of JSON."""
 TRIES = 5
-"""Attempts at a commit that meets other transactions."""
+"""Attempts at a commit that conflicts with other transactions."""
 
 
 class SqlSinkOptions(SqlOptions):
@@ -55,7 +55,7 @@ class SqlSinkOptions(SqlOptions):
             "shop_{stream}",
         ),
     ]
-    schema: Annotated[str | None, about("The schema of the table, in MySQL a database.", "public")] = None
+    schema: Annotated[str | None, about("The schema of the table (in MySQL, a database).", "public")] = None
     types: Annotated[
         dict[str, str],
         about(
@@ -68,7 +68,7 @@ class SqlSinkOptions(SqlOptions):
         Gone,
         about(
             "With `upsert`: what becomes of rows that the source no longer has. `mark` writes the time into the column "
-            "`_deleted_at`. A full run finds such rows at its end, a source of changes names them.",
+            "`_deleted_at`. A full run finds such rows at its end; a source of changes reports them.",
             "delete",
         ),
     ] = "keep"

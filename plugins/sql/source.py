@@ -39,11 +39,11 @@ from plugins.sql.relation import Relation
 from plugins.sql.shards import planned, scan
 
 AHEAD = timedelta(days=2)
-"""No cursor is further ahead of now. Otherwise a single date like 9999-12-31 would end an incremental task. Local times
-without a zone are up to 14 hours ahead.
+"""A cursor is never further in the future than this. Otherwise a single date like 9999-12-31 would end an incremental
+task. Local times without a zone are up to 14 hours ahead.
 """
 SAMPLED = 20
-"""Records whose size stands for that of a batch."""
+"""Records sampled to estimate the size of a batch."""
 _PLAIN = re.compile(r"[A-Za-z0-9._-]{1,50}")
 
 
@@ -52,7 +52,7 @@ class SqlSourceOptions(SqlOptions):
     schema: Annotated[
         str | None,
         about(
-            "The schema of `table`, in MySQL a database. Without `table`: collect all its tables.", "public"
+            "The schema of `table` (in MySQL, a database). Without `table`: collect all its tables.", "public"
         ),
     ] = None
     exclude: Annotated[list[str], about("Tables of `schema` to leave out.", ["audit_*"])] = []  # noqa: RUF012 -- msgspec copies it
@@ -62,7 +62,7 @@ class SqlSourceOptions(SqlOptions):
     key: Annotated[
         str | list[str],
         about(
-            "The columns that order the rows: without nulls, best indexed. By default the primary key. Required for "
+            "The columns that order the rows: without nulls, ideally indexed. By default the primary key. Required for "
             "queries, and for tables and views without a primary key.",
             "id",
             ["tenant", "id"],
@@ -208,7 +208,7 @@ def _check_several(relations: list[Relation], request: CollectRequest) -> None:
     for one in relations:
         if one.column(field).kind not in INSTANTS:
             raise Permanent(
-                f"{one.name}: the field {field!r} is no time, so one cursor cannot serve several tables; "
+                f"{one.name}: the field {field!r} is not a time, so one cursor cannot serve several tables; "
                 "exclude this table, or set table, in one task for each",
                 code="field",
             )

@@ -1,4 +1,4 @@
-"""SQLite, by the standard library. Each statement runs in a thread, so the event loop goes on."""
+"""SQLite, through the standard library. Each statement runs in a thread, so it does not block the event loop."""
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import asyncio
@@ -24,13 +24,13 @@ T = TypeVar("T")
 
 ROWID = "rowid"
 LONGEST = 1 << 26
-"""Bytes of one row, as of a line of a file. SQLite allows 1 GB in one value; a page with one took 7.6 GB."""
+"""The most bytes in one row, as for a line of a file. SQLite allows 1 GB in one value; a page with one took 7.6 GB."""
 CHUNK = 100
 """Rows between two checks of how large a page has become."""
 BUSY = 30.0
 """Seconds to wait while another connection writes to the file. Every shard of a run is such a writer."""
 STEPS = 100_000
-"""Steps of SQLite's virtual machine between two looks at the clock: about a millisecond."""
+"""Steps of SQLite's virtual machine between two checks of the clock: about a millisecond."""
 
 _Finite = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
 _PLAIN = list[tuple[int | _Finite | str | None, ...]]
@@ -45,7 +45,7 @@ _UNUSABLE = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_READONLY", "SQLITE_CANTO
 
 
 class Sqlite(Database):
-    """`connect` first. `where`: the path as the user wrote it. `writes`: create the file if it is missing."""
+    """Call `connect` first. `where`: the path as the user wrote it. `writes`: create the file if it is missing."""
 
     name = "SQLite"
     hidden = ROWID
@@ -68,7 +68,7 @@ class Sqlite(Database):
         self._deadline = math.inf
         self._db: sqlite3.Connection | None = None
         self._thread: ThreadPoolExecutor | None = ThreadPoolExecutor(1)
-        """In a shared pool, writers that wait for the file would leave no thread to the writer that has it."""
+        """In a shared pool, writers that wait for the file would leave no thread for the writer that holds it."""
 
     async def connect(self) -> Self:
         if not self._writes and not self._file.is_file():
@@ -98,7 +98,7 @@ class Sqlite(Database):
         return await self._in_thread(lambda db: _page(db, statement.replace(VALUE, "?"), values, most))
 
     async def begin(self, *, read_only: bool) -> None:
-        if not read_only:  # one statement alone reads a state of the file
+        if not read_only:  # a single statement already reads a consistent snapshot
             await self.run("BEGIN IMMEDIATE")
 
     async def end(self, *, commit: bool) -> None:
@@ -305,7 +305,7 @@ def _read(db: sqlite3.Connection, statement: str, values: Sequence[Any], most: i
 
 
 def _plain(rows: list[Row]) -> tuple[list[Row], int]:
-    """The rows with JSON values, and about how many bytes they hold. Most rows need no look at each value."""
+    """The rows with JSON values, and about how many bytes they hold. Most rows need no per-value check."""
     try:
         msgspec.convert(rows, _PLAIN)
         return rows, len(msgspec.msgpack.encode(rows))

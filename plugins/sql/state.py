@@ -1,4 +1,4 @@
-"""The tables in which the sink keeps its state, beside the user's tables in the same database.
+"""The tables in which the sink keeps its state, alongside the user's tables in the same database.
 
 So records and position are stored in one transaction, and each record exactly once. `target` is the option `table`.
 
@@ -62,7 +62,7 @@ def age(run: Sequence[Any]) -> tuple[int, Any, str]:
 
 
 class State:
-    """The state of one task at one target. Its methods need a transaction, but for `prepare`."""
+    """The state of one task at one target. Its methods need a transaction, except `prepare`."""
 
     def __init__(self, db: Database, schema: str | None, task: str, target: str) -> None:
         self._db = db
@@ -99,9 +99,7 @@ class State:
         return None if row[3] is None else (row[2], row[3])
 
     async def claim(self, name: str) -> None:
-        """Raises Permanent if another task fills the table. Rows without a key cannot be told from those of
-        another.
-        """
+        """Raises Permanent if another task fills the table. Without a key, their rows could not be told apart."""
         task = self._own["task"]
         rows = await self._db.rows(
             f"SELECT task FROM {self.places[TABLES]} WHERE name = {VALUE} AND task <> {VALUE} LIMIT 1",
@@ -150,7 +148,7 @@ class State:
         await self.put(POSITIONS, row, "task", "target", "run", "shard")
 
     async def rows(self, table: str, columns: str, lock: str = "", **where: Any) -> Sequence[Row]:
-        """Rows of an own table that belong to this task and target."""
+        """Rows of a state table that belong to this task and target."""
         text, values = self.where(**where)
         return await self._db.rows(f"SELECT {columns} FROM {self.places[table]} WHERE {text}{lock}", *values)
 
@@ -170,7 +168,7 @@ class State:
         await self._db.run(f"{action.format(table=self.places[table])} AND {text}", *values)
 
     async def move(self, run: str, shards: Sequence[str], before: int, after: int) -> None:
-        """Record that the records of some shards have another place."""
+        """Record that the records of some shards have moved to another place."""
         for start in range(0, len(shards), PORTION):
             some = shards[start : start + PORTION]
             text, values = self.where(run=run, published=before)

@@ -1,7 +1,7 @@
-"""Rows that a cursor cannot tell apart, for incremental runs of which a sink has no key.
+"""Rows that a cursor cannot tell apart, for incremental runs in which a sink has no key.
 
-Another row may come with the value at which a run ended. Rows without a place in the order may come at any time. If
-every sink has a key, each run reads all of these again. Otherwise the plan of a run notes their keys. This run
+A new row may have the same value as the one at which a run ended. Rows without a place in the order may come at any
+time. If every sink has a key, each run reads all of these again. Otherwise the plan of a run notes their keys. This run
 collects exactly these rows, and the next run only others.
 """
 
@@ -21,14 +21,14 @@ from plugins.sql.scan import ROWS, Scan
 MOST = 100_000
 """Rows whose keys are compared."""
 PARTS = 250
-"""Parts of a note. Integer keys that follow each other are one part."""
+"""Parts of a note. Consecutive integer keys form one part."""
 
 Keys = list[tuple[Position, Position]]
-"""The first and the last key of each part. Only integers differ."""
+"""The first and the last key of each part. They differ only for integer keys."""
 
 
 class Note(msgspec.Struct, array_like=True):
-    """What there was when a run was planned: the highest value, the rows that have it, and those without a place.
+    """The state when a run was planned: the highest value, the rows that have it, and those without a place.
 
     `ties`, `odd` None: unknown, or too many.
     """
@@ -46,10 +46,10 @@ class Group(msgspec.Struct):
 
 
 class Found(msgspec.Struct):
-    """What there is before a run. `top`: the highest value.
+    """The state of the rows before a run. `top`: the highest value.
 
-    `latest`: times from here on have no place; "": there are none. `low`, `high`, `odd`: the keys of the rows that have
-    the value of the cursor, the highest value, and no place.
+    `latest`: times at or after this have no place; "": there are none. `low`, `high`, `odd`: the keys of the rows that
+    have the value of the cursor, the highest value, and no place.
     """
 
     top: Any = None
@@ -60,7 +60,7 @@ class Found(msgspec.Struct):
 
 
 async def found(db: Database, one: Relation, request: CollectRequest, since: Since, latest: str) -> Found:
-    """Look at the rows. Without keys if every sink has one."""
+    """Examine the rows. Their keys are not read if every sink has a key."""
     column = one.column(since.field)
     if not is_native(column):
         if since.keyed or not one.unique:

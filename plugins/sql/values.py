@@ -1,7 +1,7 @@
 """Turns values of databases into JSON values without loss.
 
-decimals     numbers if these hold every digit, else text: `12.5`, `"0.1234567890123456789"`. One column gives one
-             of the two, whatever its values
+decimals     numbers if these hold every digit, else text: `12.5`, `"0.1234567890123456789"`. All values of a
+             column take the same form
 times        RFC 3339 text with all their digits. Times with a time zone are in UTC and end in Z
 bytes        base64 text
 """
@@ -71,8 +71,8 @@ def from_bits(value: bytes) -> int:
 
 
 def as_text(column: Column, values: Sequence[Any], types: set[type]) -> Sequence[Any]:
-    """JSON values as the column takes them: lists and objects become JSON text, and in columns of text all others
-    too.
+    """JSON values as the column takes them: lists and objects become JSON text. In a text column, so does every value
+    that is not a string or null.
     """
     if column.kind == "json":
         return [None if value is None else _json(value) for value in values]

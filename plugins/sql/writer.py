@@ -1,7 +1,7 @@
 """Makes the records of a shard fit the tables, and writes them there.
 
-An upsert that does not keep what the source has deleted also notes which run wrote each key last, in a table of its
-own. So the publish of a full run finds the rows that the run did not see, and leaves alone those from elsewhere.
+An upsert that deletes or marks vanished rows also notes which run wrote each key last, in a table of its
+own. So the publish of a full run finds the rows that the run did not see, and leaves rows from elsewhere alone.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
@@ -21,7 +21,7 @@ from plugins.sql.state import SHARD, TABLES, State
 
 Gone = Literal["keep", "delete", "mark"]
 RUN, DELETED_AT = "_collect_run", "_deleted_at"
-"""Columns: of the table of keys, the run; of the user's table, since when the row is gone."""
+"""Column names: the run, in the table of keys; the time of deletion, in the user's table."""
 CHANGE, DELETE = "_change", "delete"
 """The field in which sources of changes name the change, and its value for a deleted record."""
 PORTION = 500

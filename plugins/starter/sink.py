@@ -1,4 +1,4 @@
-"""A sink that works, to start from. To write to your own system, change `SinkOptions` and the statements.
+"""A working sink to start from. To write to your own system, change `SinkOptions` and the statements.
 
 It stores the records and the position of their shard in one transaction. So each record is stored once, even if a node
 dies. If your system has no transactions, set `effect = Effect.AT_LEAST_ONCE`, and return `context.resume` from `open`.
@@ -57,7 +57,7 @@ class Sink:
         self._records += batch.records
 
     async def commit(self, expected: Position, to: Position) -> None:
-        """Another node may have worked on the same shard. Then its records count, and these are dropped."""
+        """Another node may have worked on the same shard. Its records then win, and these are dropped."""
         records, self._records = self._records, []
         with _Transaction(self._db):
             if (position := self._position()) != expected:
@@ -67,7 +67,7 @@ class Sink:
             self._db.execute("REPLACE INTO positions VALUES (?, ?, ?, ?)", (*self._shard, json.dumps(to)))
 
     async def publish(self, run: RunSummary) -> None:
-        """Show the records of a run together. They replace older ones if the run or a changed task says so.
+        """Make the records of a run visible at once. They replace older ones if the run or a changed task says so.
 
         It may be called again, on any node.
         """

@@ -1,4 +1,4 @@
-"""A source that works, to start from. To read your own system, change `SourceOptions` and `_after`."""
+"""A working source to start from. To read your own system, change `SourceOptions` and `_after`."""
 
 from collections.abc import AsyncIterator, Sequence
 from datetime import datetime
@@ -29,7 +29,7 @@ class Source:
         self._names = sorted(name for name in available_timezones() if name.startswith(options.area))
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        """One part. With several, other nodes can help."""
+        """Plans one shard. With several shards, other nodes can share the work."""
         return [ShardPlan(key="0")]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:

@@ -16,7 +16,8 @@ _ORDERS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator
 def condition(text: str) -> Callable[[Record], bool]:
     """The test that a condition describes. Raises ValueError.
 
-    `= ""` is true if the field is null, empty or missing. The orders are true only for values of one kind.
+    `= ""` is true if the field is null, empty or missing. `<`, `<=`, `>` and `>=` are true only if both values are of
+    the same kind.
     """
     match = _SIGN.search(text)
     field, value = (text[: match.start()].strip(), text[match.end() :].strip()) if match else ("", "")
@@ -29,7 +30,7 @@ def condition(text: str) -> Callable[[Record], bool]:
         equal = sign != "!="
         return lambda record: (_key(ordering.value_of(record, field)) == wanted) is equal
     if wanted is None:
-        raise ValueError(f"nothing compares with an empty value by {sign}")
+        raise ValueError(f"{sign} cannot be used with an empty value")
     compare, domain = _ORDERS[sign], wanted[0]
 
     def passes(record: Record) -> bool:

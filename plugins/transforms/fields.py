@@ -2,8 +2,8 @@
 
 All options name the fields as the transform receives them. Only `set` and the right side of `rename` name new fields.
 
-Records of one source have few different sets of fields. What becomes of each field is decided once for each set, and
-values are converted column by column.
+The records of a source have only a few distinct sets of fields. What becomes of each field is decided once for each
+set, and values are converted column by column.
 """
 
 import functools
@@ -199,7 +199,7 @@ class FieldsTransform:
         return {new: record[old] for old, new in names} | self._options.set
 
     def _named(self, fields: Iterable[str]) -> tuple[list[tuple[str, str]], str]:
-        """The old and new names of the fields that stay, and why that is impossible."""
+        """The old and new names of the fields that stay, and the error if two names collide."""
         names = [(old, new) for old in fields if (new := self._options.renamed(old)) is not None]
         origins: dict[str, str] = {}
         for old, new in names:

@@ -3,13 +3,13 @@
 from plugins.api import Record
 
 DEEPEST = 32
-"""Levels of objects. What lies deeper stays an object."""
+"""Levels of objects. Deeper objects are not flattened."""
 
 
 def flat(record: Record, mark: str, depth: int = DEEPEST) -> Record:
     """The record with a field `outer` + `mark` + `inner` for each value in an object.
 
-    Empty objects stay, and so do objects with a name that another field has already.
+    An object stays as it is if it is empty, or if flattening it would collide with another field.
     """
     if not depth or not any(isinstance(value, dict) for value in record.values()):
         return record

@@ -11,7 +11,7 @@ from plugins.digits import text_of
 from plugins.options import InvalidOption, about
 
 MOST = 1000
-"""New fields that a shard reports for each stream. Objects with a field for each id have no end of them."""
+"""The most new fields that a shard reports per stream. Objects keyed by id would otherwise add fields without end."""
 
 
 class SchemaOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -70,7 +70,7 @@ class SchemaTransform:
         return batch
 
     def _note(self, stream: str, new: Sequence[str]) -> None:
-        """Add to `found`. What was given away stays as it was."""
+        """Add to `found`. Replaces the dict, because the node may still hold the old one."""
         before = self.found.get(stream, [])
         more = [name for name in new if name not in before]
         if more and len(before) < MOST:

@@ -1,8 +1,8 @@
 """Collectors for web sites and feeds. They need the extra `web`.
 
     crawl     visits the pages of a site, and makes batches of them
-    options   what a task says about a crawl
-    urls      the one spelling of each URL, and which URLs belong to a crawl
+    options   the options of a crawl
+    urls      the normal form of each URL, and which URLs belong to a crawl
     frontier  which URLs are known and which are next; survives the death of a node
     visitor   requests pages politely: robots.txt, delays, validators
     page      takes fields and links out of a page or a sitemap

@@ -2,7 +2,7 @@
 
 Requests run ahead, but their results are taken in the order of the frontier. So a number says which URLs are done.
 
-If a page fails, the first URL of the site is asked. If that fails too, the site is down, and the shard tries later.
+If a page fails, the first URL of the site is requested. If that fails too, the site is down, and the shard tries later.
 Otherwise the page gets one more request before it becomes a dead letter.
 """
 
@@ -41,9 +41,9 @@ AHEAD = 16
 """Visits that are started for each request that may run at once. With fewer, one slow page holds up the others."""
 BATCH_SECONDS = 1.0
 WARM_SITES = 8
-"""Sites that are prepared before a run. The shards of others may start much later."""
+"""The number of sites warmed up before a run. The shards of other sites may start much later."""
 PAUSE = 1.0
-"""Seconds between a failed request and its repetition."""
+"""Seconds between a failed request and its retry."""
 _decode_page = msgspec.msgpack.Decoder(Page).decode
 
 
@@ -111,7 +111,7 @@ class _Crawl:
         self._redirects: dict[str, list[str]] = {}
         self._found = _Found()
         self._variant = _digest([Page.__struct_fields__, options.fields, options.headers, options.user_agent])
-        """Begins the keys in the cache. It covers all that decides what is taken out of a page."""
+        """The prefix of the cache keys. It covers everything that affects what is extracted from a page."""
 
     async def batches(self, context: CollectContext) -> AsyncIterator[Batch]:
         position = context.resume
@@ -154,7 +154,7 @@ class _Crawl:
         return None
 
     async def _start_visits(self) -> None:
-        """Start many at a time, so that one question to the cache serves them all."""
+        """Start many at a time, so that one cache lookup serves them all."""
         waiting, most = self._frontier.waiting, AHEAD * self._options.concurrency
         if not waiting or len(self._visits) > most // 2:
             return
@@ -207,7 +207,7 @@ class _Crawl:
                 )
 
     def _loops(self, url: str, target: list[str]) -> bool:
-        """Note a redirect. True: it leads back to itself, perhaps by others."""
+        """Note a redirect. True: it leads back to itself, perhaps through other redirects."""
         self._redirects[url] = target
         for _ in range(MAX_REDIRECTS):
             if target and target != [url]:

@@ -1,7 +1,7 @@
 """Entries of an RSS or Atom feed.
 
 Feeds have wrong dates, or none. So a position has no time: it holds a short hash of each entry that was seen. An entry
-is new if its id or its time of change is.
+is new if its id or its update time is new.
 """
 
 import asyncio
@@ -118,20 +118,20 @@ def _marks(cursor: Any) -> list[str]:
         case [str(marks)]:
             return marks.split()
     raise Permanent(
-        f"the cursor {cursor!r:.100} is no list of entries; put the earlier state back with `collect state set --file`",
+        f"the cursor {cursor!r:.100} is not a list of entries; restore the state with `collect state set --file`",
         code="options",
     )
 
 
 def _marked(entries: Sequence[Record]) -> dict[str, Record]:
-    """By their hashes. Some feeds give several entries the same id; link and title then tell them apart."""
+    """The entries by hash. Some feeds give several entries the same id; link and title then tell them apart."""
     distinct = {(one["id"], one["updated"], one["url"], one["title"]): one for one in entries}
     counts = Counter(key[:2] for key in distinct)
     return {_hash(key if counts[key[:2]] > 1 else key[:2]): one for key, one in distinct.items()}
 
 
 def _valid(references: re.Match[bytes]) -> bytes:
-    """Some feeds write an emoji as the two halves that it has in UTF-16. feedparser fails on them."""
+    """Some feeds write an emoji as a UTF-16 surrogate pair. feedparser fails on those."""
     numbers = (
         int(text[1:], 16) if text[:1] == b"x" else int(text)
         for text in references[0].lower()[2:-1].split(b";&#")

@@ -19,10 +19,10 @@ from plugins.api import Cache, Position, Retryable
 KEPT = 90 * 86_400.0
 """Seconds for which a segment is kept. A crawl must end within this time."""
 SEGMENT = 1400
-"""Entries of a segment. So many of the longest URLs fit into a value of the cache."""
+"""Entries of a segment. This many URLs of maximum length fit into one cache value."""
 
 Entry = tuple[str, int | None]
-"""A URL to visit and its depth, or with None a URL that has got its record."""
+"""A URL to visit and its depth. A depth of None marks a URL that already has a record."""
 
 
 class Frontier:

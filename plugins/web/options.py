@@ -1,4 +1,4 @@
-"""What a task says about a crawl."""
+"""The options of a crawl."""
 
 from typing import Annotated
 
@@ -20,10 +20,10 @@ class CrawlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     include: Annotated[
         list[str], about("Follow a link only if its path and query match. `*` matches any text.", ["/docs/*"])
     ] = []
-    exclude: Annotated[list[str], about("Follow no link whose path and query match.", ["*?sort=*"])] = []
+    exclude: Annotated[list[str], about("Skip links whose path and query match.", ["*?sort=*"])] = []
     depth: Annotated[
         Annotated[int, msgspec.Meta(ge=0)] | None,
-        about("Follow at most so many links in a row. 0: only `urls` and the pages of sitemaps.", 2),
+        about("Follow at most this many links in a row. 0: only `urls` and the pages of sitemaps.", 2),
     ] = None
     max_pages: Annotated[int, about("The most URLs to visit for each site.", 1000, ge=1)] = 100_000
     fields: Annotated[

@@ -75,7 +75,7 @@ def read_html(url: str, body: bytes, charset: str | None, selectors: Selectors) 
 
 
 def _html(body: bytes, charset: str | None) -> str:
-    """The text. A few damaged bytes do not make a page of UTF-8 a page of another charset."""
+    """The text. A UTF-8 page with a few damaged bytes is still read as UTF-8."""
     if charset is None and (named := _CHARSET.search(body, 0, 1024)):
         charset = named[1].decode()
     charset = (charset or "utf-8").lower()
@@ -106,7 +106,7 @@ def restrict(page: Page, rules: str) -> None:
 
 
 def read_sitemap(url: str, body: bytes) -> Page | None:
-    """None: the body is no sitemap. Raises Unreadable if it is a damaged one."""
+    """None: the body is not a sitemap. Raises Unreadable if it is a damaged one."""
     if url.endswith((".txt", ".txt.gz")) and re.match(rb"\W*https?://", body):
         return Page("sitemap", absolute(decoded(body, None).splitlines(), url))
     if not re.search(rb"<(\w+:)?(urlset|sitemapindex)\b", body[:4096]):

@@ -1,4 +1,4 @@
-"""Requests pages politely: obeys robots.txt, keeps to delays, and asks only for changes.
+"""Requests pages politely: obeys robots.txt, respects delays, and asks only for changes.
 
 It does not use `plugins.http.fetch` for pages, because it must see the headers before it reads a body: a crawl finds
 links to videos and archives.
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     import aiohttp
 
 ROBOTS_KEPT = 600.0
-"""Seconds for which the cache has a robots.txt."""
+"""Seconds for which a robots.txt is cached."""
 SHORT_WAIT = 30.0
 """Seconds. If a server asks for a longer wait, the shard ends its attempt and frees its place."""
 WAITS = 5
-"""Short waits for one page."""
+"""The most short waits for one page."""
 REFUSED = "the server refuses it"
 
 Outcome = Page | Dropped | CollectError
@@ -59,7 +59,7 @@ class _Server:
 
 
 class Visitor:
-    """`seeds`: only their servers get the headers of the task. `bytes`: of all bodies so far."""
+    """`seeds`: only their servers get the headers of the task. `bytes`: the size of all bodies so far."""
 
     def __init__(self, context: PluginContext, seeds: Iterable[str]) -> None:
         import aiohttp

@@ -10,7 +10,7 @@ restart a far peer is compared as often as a near one, until a comparison shows 
 
 The copy of a slot in another region is compared with several replicas, but it asks only one of them for missing
 data (`SyncSchedule.asks`). So each envelope crosses the wide area once. If that replica does not deliver, the
-next comparison asks another. The same holds for a replica that is dead as seen from here. After a partition its
+next comparison asks another. The same rule applies to a replica that this node considers dead. After a partition its
 delayed digests arrive all at once, before the news that it is alive, and each would request everything again.
 """
 
@@ -59,7 +59,7 @@ class SyncSchedule:
             self._next_near = min(self._next_near, now)
 
     def due(self, live: Iterable[NodeId], synced: Container[NodeId], now: float) -> list[NodeId]:
-        """The peers that should get a digest now. synced: peers with which this node was equal."""
+        """The peers that should get a digest now. synced: peers that this node has been in sync with."""
         near = now >= self._next_near
         if near:
             self._next_near = now + NEAR_INTERVAL
@@ -78,7 +78,7 @@ class SyncSchedule:
     def asks(self, peer: NodeId, slot: int, now: float) -> bool:
         """Returns True if this peer should be asked for missing data of the slot.
 
-        A near peer is always asked. Any other is not asked while an answer about this slot is awaited.
+        A near peer is always asked. Other peers are not asked while an answer about this slot is outstanding.
         """
         if peer in self.near:
             return True

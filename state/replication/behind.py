@@ -1,9 +1,9 @@
-"""Tells how far this node lags behind the other replicas, and whether it has caught up after losing contact.
+"""Tracks how far this node lags behind the other replicas, and whether it has caught up after losing contact.
 
-`ReplicationLag` counts the envelopes that other replicas have and this node lacks. `CatchUp` tells whether this
+`ReplicationLag` counts the envelopes that other replicas have and this node lacks. `CatchUp` tracks whether this
 node has received what another replica wrote while the two had no contact.
 
-Contact is lost with a node while gossip holds it dead, and with all nodes while this process is frozen: it
+Contact is lost with a node while gossip considers it dead, and with all nodes while this process is frozen: it
 wakes up with its old list of members. Messages that were in flight may then claim that both sides are equal. So
 such claims do not count for the first `SETTLE` seconds.
 """
@@ -43,7 +43,7 @@ class ReplicationLag:
 
 
 STALL = 1.2
-"""Seconds without an event, several ticks long, after which others may have declared this node dead."""
+"""Seconds without an event after which others may have declared this node dead. This spans several ticks."""
 SETTLE = 0.5
 """Seconds in which messages that were in flight arrive."""
 HEARD_AFTER = 10.0
@@ -57,12 +57,12 @@ again is slow, not frozen, and would otherwise wait for ever.
 
 
 class CatchUp:
-    """synced: the nodes with which this node was equal since they came; the replicator maintains the set."""
+    """synced: the nodes that this node has synced with since they appeared. The replicator maintains the set."""
 
     def __init__(self, synced: set[NodeId]) -> None:
         self._synced = synced
         self._since: dict[NodeId, float] = {}
-        """When each live node came, or when this process woke up."""
+        """When each live node appeared, or when this process woke up."""
         self._known: set[NodeId] = set()
         self._last: float | None = None
         self._settled = 0.0

@@ -1,7 +1,7 @@
 """Tracks which nodes hold a durable copy of the slots that this node holds.
 
 Draining, handing over slots and the warning about missing replicas depend on it. A node sends the heads of its
-slots (`Hold`). The other node answers (`Held`) for the slots of which it has all that data on disk.
+slots (`Hold`). The other node answers (`Held`) with the slots for which it has all that data on disk.
 
 - A node that holds a slot without being a replica asks all replicas until they have its present data. Only then
   may it stop.
@@ -38,8 +38,8 @@ class MissingCopies(NamedTuple):
     """Slots with data that have too few copies. Counts only slots of which this node is the first live replica.
 
     slots: how many there are.
-    dead: by dead replica, how many miss its copy.
-    copying: by live replica, how many it has not copied completely.
+    dead: dead replica -> how many of these slots lack its copy.
+    copying: live replica -> how many of these slots it has not copied completely.
     """
 
     slots: int
@@ -151,7 +151,7 @@ class CopyTracker:
                 self._ask(node, slots, now)
 
     def _ask(self, node: NodeId, slots: list[int], now: float) -> None:
-        """Asks about up to MAX_ASKED slots, starting with others each time. The pause doubles while the node
+        """Asks about up to MAX_ASKED slots, starting at a different slot each time. The pause doubles while the node
         does not answer.
         """
         self._number += 1
@@ -210,7 +210,7 @@ class CopyTracker:
     # ---- helpers
 
     def _strays(self) -> list[int]:
-        """Slots with data of which this node is no replica."""
+        """Slots that have data here although this node is not one of their replicas."""
         ledgers, owners = self._replicator.ledgers, self._placement.owners
         others = [slot for slot in ledgers if slot not in self._own]
         self._own.update(slot for slot in others if self._me in owners(slot))

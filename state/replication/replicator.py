@@ -1,9 +1,9 @@
 """Writes facts to the replicas of a slot, and applies what other replicas send.
 
 A write is applied here, appended to the log and sent to the slot's other live replicas in one step. It is
-*settled* when it is durable here and on the fastest other replica. After `ACK_TIMEOUT` it settles with what it
-has reached by then. If the log is only slow, not stalled, the write waits up to `DISK_TIMEOUT` longer. An
-envelope that arrives is acknowledged (`Stored`) only once it is durable here.
+*settled* when it is durable here and on the fastest other replica. After `ACK_TIMEOUT` it settles at the level that it
+has reached. If the log is only slow, not stalled, the write waits up to `DISK_TIMEOUT` longer. An envelope that arrives
+is acknowledged (`Stored`) only once it is durable here.
 
 Lost messages show up as gaps or as different digests. From time to time (`SyncSchedule`) each peer gets a
 digest. If it differs, the peers compare digests by slot, then heads, and a replica that has the missing

@@ -100,9 +100,9 @@ def sound(sum_: bytes, computed: bytes) -> None:
 
 
 def merged(mine: Row, theirs: Row) -> Row:
-    """Combines the facts of two rows. If both have a key, the newer value counts, then the shorter one.
+    """Combines the facts of two rows. If both have a key, the newer value wins; on a tie, the shorter one.
 
-    Values of one age differ only by what was erased.
+    Values of the same age differ only by what was erased.
     """
     facts = {fact.key: fact for fact in unpacked(mine.data)}
     for fact in unpacked(theirs.data):
@@ -252,7 +252,7 @@ class Archive:
             raise OSError(f"{self.path}: {error}") from None
 
     def empty_journal(self) -> None:
-        """The journal of SQLite holds old pages. Call it on the log's thread."""
+        """Empties SQLite's journal, which holds old pages. Call it on the log's thread."""
         with contextlib.suppress(sqlite3.Error):
             self._writer.execute("pragma wal_checkpoint(truncate)").fetchall()
 

@@ -1,7 +1,7 @@
 """Finds damage in the log and the archive, and repairs a damaged archive.
 
 `audit` reads the archive again row by row, and `scrub` reads a log file while the node writes to the log.
-`rescue` runs before a start with `--salvage` and keeps what is intact of the archive.
+`rescue` runs before a start with `--salvage` and keeps the intact parts of the archive.
 """
 
 import shutil
@@ -158,7 +158,7 @@ def scrub(log: Log, number: int, pause: Callable[[], None]) -> tuple[int, list[D
 
 
 def damage_in(folder: Path, archive: Path) -> Iterator[str]:
-    """What is wrong with the log and the archive of a stopped node. Needs no key. Raises Unreadable, OSError."""
+    """Lists the damage in the log and the archive of a stopped node. Needs no key. Raises Unreadable, OSError."""
     log = Log(folder)
     for number in missing_files(folder, HEADER_SIZE):
         yield f"file {number} of {folder} is missing"

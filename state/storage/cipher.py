@@ -1,7 +1,7 @@
 """Encrypts single values for the disk: records of the log, snapshots, archived batches, secrets.
 
 Format: `MAGIC <id of the key, 4> <salt, 16> <counter, 8> <AES-256-GCM>`. No MessagePack, zlib or UTF-8 begins like
-MAGIC, so encrypted and plain values may lie side by side. Lengths and checksums are taken of the encrypted bytes.
+MAGIC, so encrypted and plain values can be stored side by side. Lengths and checksums cover the encrypted bytes.
 Therefore damage is found, and a torn end is cut off, without the key.
 
 Invariant: no key is used twice with one nonce. Each `Cipher` derives a key of its own from a random salt, and the

@@ -46,7 +46,7 @@ MAX_RECORD = 2 << 20
 
 
 class Location(NamedTuple):
-    """Where a record lies: file number and byte offset."""
+    """Where a record is stored: file number and byte offset."""
 
     file: int
     offset: int
@@ -235,7 +235,7 @@ class Log:
         return count
 
     def _salvage(self, number: int, path: Path, before: int, *, last: bool) -> None:
-        """Replaces a damaged file with one of its intact records. The damaged file is kept as `*.damaged`."""
+        """Rewrites a damaged file with only its intact records. The original is kept as `*.damaged`."""
         scan = _Scan(number, path)
         kept: list[bytes] = []
         damages: list[Damaged] = []
@@ -393,7 +393,7 @@ class Log:
                 self._release(number)
 
     def scan(self, number: int) -> _Scan:
-        """Reads the durable part of a file, for a check that runs beside the writing thread."""
+        """Reads the durable part of a file, for a check that runs alongside the writing thread."""
         active, durable = number == self._number, self._durable
         scan = _Scan(number, self._path(number))
         if active:

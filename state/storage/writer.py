@@ -50,7 +50,7 @@ class LogWriter:
         """Runs `work` on the writer's thread, between the records submitted before and after it. Then calls
         `done` there.
 
-        The earlier records are durable by then. If `work` raises OSError, the disk is taken to be full and
+        The earlier records are durable by then. If `work` raises OSError, the disk is assumed to be full and
         `work` is retried.
         """
         with self._wake:

@@ -67,7 +67,7 @@ async def test_a_task_that_is_replaced_says_what_becomes_of_its_rows(tmp_path: P
         assert slight.warnings == []
         other = {**spec, "source": {**spec["source"], "stream": "label"}}
         (warning,) = (await client.replace("put", other)).warnings
-        assert "takes the place of all" in warning
+        assert "replaces everything collected" in warning
         source = {"plugin": "http", "url": "http://127.0.0.1:9/"}
         await client.replace("put", {**spec, "source": source})
         assert (await client.replace("put", {**spec, "source": {**source, "timeout": 60}})).warnings == []
@@ -87,6 +87,6 @@ async def test_what_is_covered_of_one_field_is_not_of_another(tmp_path: Path) ->
         await finished(node, (await submit(node, spec)).id)
         other = {**spec, "range": {"field": "day", "from": 0, "to": 10}}
         (warning,) = (await client.replace("r", other)).warnings
-        assert "takes the place of all" in warning
+        assert "replaces everything collected" in warning
         await finished(node, (await submit(node, other)).id)
         assert [row["id"] for row in jsonl_stored(mesh.root / "out")] == [20]

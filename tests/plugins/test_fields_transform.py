@@ -185,7 +185,7 @@ def test_sinks_learn_the_types_that_json_does_not_show() -> None:
         ({"keep": ["a"], "mask": {"b": "redact"}}, "/mask", "'b' is dropped; add it to keep"),
         ({"keep": ["a"], "drop": ["b"]}, "/drop", "next to keep"),
         ({"formats": {"a": "epoch"}}, "/formats", "no type"),
-        ({"types": {"a": "date"}, "formats": {"a": "%Q"}}, "/formats", "no format"),
+        ({"types": {"a": "date"}, "formats": {"a": "%Q"}}, "/formats", "not a format"),
         ({"mask": {"a": "hash"}}, "/mask_key", "hash needs it"),
         ({"mask": {"a": "redact"}, "mask_key": {"secret": "K"}}, "/mask_key", "without hash"),
         ({"mask": {"a": "hash"}, "mask_key": "abc"}, "/mask_key", "must name a secret"),

@@ -168,7 +168,11 @@ async def test_a_partition_with_too_many_values(tmp_path: Path, monkeypatch: pyt
 
 @pytest.mark.parametrize(
     ("field", "value", "told"),
-    [("a", [1], "a list or an object"), ("a", "x" * 300, "too long"), ("a:day", "soon", "'soon' is no time")],
+    [
+        ("a", [1], "a list or an object"),
+        ("a", "x" * 300, "too long"),
+        ("a:day", "soon", "'soon' is not a time"),
+    ],
 )
 async def test_a_record_that_fits_into_no_folder_is_refused(
     tmp_path: Path, field: str, value: Any, told: str

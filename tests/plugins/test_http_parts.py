@@ -56,7 +56,7 @@ def test_a_format_needs_a_time() -> None:
 
 
 def test_a_misspelt_placeholder_is_noticed() -> None:
-    assert misspelt({"a": ["{page}", "{curser}"]}) == "{curser} is no placeholder; did you mean {cursor}?"
+    assert misspelt({"a": ["{page}", "{curser}"]}) == "{curser} is not a placeholder; did you mean {cursor}?"
     assert misspelt("{ viewer {login} }") is None
 
 

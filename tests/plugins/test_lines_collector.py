@@ -57,7 +57,9 @@ async def test_a_binary_file_is_no_log(tmp_path: Path) -> None:
         await gather(tmp_path, b"\x7fELF\x02\x01\x01")
 
 
-@pytest.mark.parametrize(("pattern", "told"), [("(", "no regular expression"), (r"(\d+)", "no named group")])
+@pytest.mark.parametrize(
+    ("pattern", "told"), [("(", "not a regular expression"), (r"(\d+)", "no named group")]
+)
 def test_a_pattern_that_cannot_be(pattern: str, told: str) -> None:
     with pytest.raises(OptionErrors, match=told):
         decode(LinesCollector.Options, {"path": "x", "pattern": pattern})

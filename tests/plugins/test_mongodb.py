@@ -260,7 +260,7 @@ async def test_types_that_json_does_not_have(collection: Collection) -> None:
         ({"v": 1}, "key: the key field 'id' is missing or null"),
         ({"id": 2**64}, "value: MongoDB can only handle up to 8-byte ints"),
         ({"id": 1, "$set": 2}, "column: a field name starts with $"),
-        ({"id": 1, "at": "soon"}, "value: at is 'soon', which cannot become the type date: it is no instant"),
+        ({"id": 1, "at": "soon"}, "value: at is 'soon', which cannot become the type date: it is not a time"),
         ({"id": 1, "v": "x" * 16_000_000}, "value: the record has more than 16000000 bytes"),
     ],
 )

@@ -137,7 +137,7 @@ async def test_numbers_with_many_digits_are_decimals(tmp_path: Path) -> None:
 
 async def test_what_is_no_parquet_is_refused(tmp_path: Path) -> None:
     (tmp_path / "x.parquet").write_bytes(b"id,town\n1,Ulm\n")
-    with pytest.raises(Permanent, match="no sound Parquet file"):
+    with pytest.raises(Permanent, match="not a valid Parquet file"):
         await read(tmp_path, "x.parquet")
 
 

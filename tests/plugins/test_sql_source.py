@@ -308,7 +308,7 @@ async def test_all_tables_of_a_schema(base: Base) -> None:
     assert found == {"a": [{"id": 1, "at": None}], "Ü x": [{"id": 1, "at": None}]}
     await collector.plan(full(mode="incremental", since=Since("at")))
     with pytest.raises(
-        Permanent, match="the field 'id' is no time, so one cursor cannot serve several tables"
+        Permanent, match="the field 'id' is not a time, so one cursor cannot serve several tables"
     ):
         await collector.plan(full(mode="incremental", since=Since("id")))
     with pytest.raises(Permanent, match="a range of several tables cannot be recorded"):

@@ -80,7 +80,7 @@ async def test_the_wish_outlives_whoever_heard_it_and_a_restart(tmp_path: Path) 
         await until(drained, "c is still drained after its restart")
         said = await collect(a, "drain", "a")
         assert said.returncode == 1
-        assert "no other live node keeps anything" in said.stderr
+        assert "no other live node stores data" in said.stderr
         assert (await collect(a, "drain", "c", "--cancel")).returncode == 0
 
         async def back() -> bool:
@@ -102,7 +102,7 @@ async def test_a_dead_node_is_forgotten_and_joins_anew(tmp_path: Path) -> None:
 
         async def missed() -> bool:
             logged = "".join(node.log.read_text() for node in mesh.nodes[:3])
-            found = any("miss node d, which is dead" in text for text in (await cluster(a)).warnings)
+            found = any("had a copy on dead node d" in text for text in (await cluster(a)).warnings)
             return found and "slots have fewer copies than they should" in logged
 
         await until(missed, "a standing warning names the dead node")

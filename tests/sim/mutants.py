@@ -1,6 +1,6 @@
-"""A catalogue of planted bugs: each is a change of the code that ships which somebody could have made, by name.
+"""A catalogue of planted bugs: each is a named, plausible mistake in the production code.
 
-`make sim-mutants` (`mutation`) plants them one at a time. A mutant says nothing of how it is to be found.
+`make sim-mutants` (`mutation`) plants them one at a time. A mutant does not say which check should find it.
 """
 
 from collections.abc import Callable
@@ -11,7 +11,7 @@ from tests.sim.patching import Change
 
 
 class Mutant(NamedTuple):
-    """`change()`: what stands where meanwhile."""
+    """`change()` returns the patches that plant the bug."""
 
     name: str
     description: str

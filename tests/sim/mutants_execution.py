@@ -1,4 +1,4 @@
-"""Planted bugs of ownership, stewardship, leases and sinks."""
+"""Planted bugs in ownership, stewardship, leases and sinks."""
 
 import copy
 from collections.abc import Callable
@@ -39,31 +39,31 @@ def planted(change: Callable[[], list[Change]]) -> Callable[[], list[Change]]:
 
 @planted
 def no_takeover_delay() -> list[Change]:
-    """The slots of a dead steward are taken at once."""
+    """The slots of a dead steward are taken over without a delay."""
     return [(Ownership, "_recently_dead", lambda self, holder, boot, now: False)]
 
 
 @planted
 def suspects_lose_their_slots() -> list[Change]:
-    """A suspicion is enough to take a node's slots."""
+    """A node loses its slots as soon as it is suspected."""
     return [(ownership, "_alive", lambda member: member.state is State.ALIVE)]
 
 
 @planted
 def epoch_is_not_raised() -> list[Change]:
-    """A new claim bears the epoch of the one that it replaces."""
+    """A new claim reuses the epoch of the claim that it replaces."""
     return [(table, "next_token", lambda claim, me, boot: (max(1, claim[0]), me, boot))]
 
 
 @planted
 def leases_under_a_replaced_claim() -> list[Change]:
-    """Who still has a slot from before another claimed it leases on as before, once the other is gone."""
+    """A steward whose claim was replaced keeps leasing under it once the newer steward is gone."""
     return [(table.SchedulerState, "overtaken", lambda self, slot: False)]
 
 
 @planted
 def handover_keeps_the_epoch() -> list[Change]:
-    """Who is handed a slot claims it with the epoch of the old steward."""
+    """After a handover, the new steward claims the slot with the old steward's epoch."""
 
     def handover(self: Steward, slots: Any) -> None:
         for slot in slots:
@@ -80,13 +80,13 @@ def handover_keeps_the_epoch() -> list[Change]:
 
 @planted
 def slots_never_go_home() -> list[Change]:
-    """A replica that has come back is not given its slots again."""
+    """A replica that returns does not get its slots back."""
     return [(handing, "returned", lambda table: [])]
 
 
 @planted
 def adopted_once_for_ever() -> list[Change]:
-    """Who had a slot before does not look at its tasks again when it comes back."""
+    """A steward that regains a slot does not adopt its tasks again."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def release(self: Steward, slot: int) -> None:
@@ -101,7 +101,7 @@ def adopted_once_for_ever() -> list[Change]:
 
 @planted
 def runs_before_the_task_is_saved() -> list[Change]:
-    """A task is leased as soon as it is known, whether a disk has it or not."""
+    """A task is leased as soon as it is known, even if it is not on disk yet."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def changed(self: Steward, slot: int, changes: Any, author: Any) -> None:
@@ -118,19 +118,19 @@ def runs_before_the_task_is_saved() -> list[Change]:
 
 @planted
 def leases_outlive_their_node() -> list[Change]:
-    """What a dead node had leased is not leased again."""
+    """Shards that were leased to a dead node are not leased again."""
     return [(Leasing, "node_lost", lambda self, node: None)]
 
 
 @planted
 def lost_leases_stay_lost() -> list[Change]:
-    """A lease that never reached its executor is not given again."""
+    """A lease that never reached its executor is not granted again."""
     return [(Leasing, "holding", lambda self, node, keys: None)]
 
 
 @planted
 def any_token_is_taken() -> list[Change]:
-    """An executor takes the token and the owner of an older lease."""
+    """An executor accepts the token and the owner of an older lease."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def lease(self: Executor, owner: Any, jobs: list[Any], now: float) -> None:
@@ -147,7 +147,7 @@ def any_token_is_taken() -> list[Change]:
 
 @planted
 def final_reports_are_said_once() -> list[Change]:
-    """A final report that nobody has noted is not repeated."""
+    """An unacknowledged final report is not sent again."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def tick(self: Executor, now: float) -> None:
@@ -161,7 +161,7 @@ def final_reports_are_said_once() -> list[Change]:
 
 @planted
 def bulk_leases_vanish_with_their_node() -> list[Change]:
-    """Small tasks that a dead node had leased are dropped."""
+    """Small tasks that were leased to a dead node are dropped."""
 
     def give_up(self: BulkGroup, node: Any) -> int:
         lost = [index for index, (holder, _) in self.leased.items() if holder == node]
@@ -174,7 +174,7 @@ def bulk_leases_vanish_with_their_node() -> list[Change]:
 
 @planted
 def members_leave_a_bundle_without_a_lease() -> list[Change]:
-    """An executor forgets the jobs that go on by themselves after their bundle."""
+    """An executor forgets the jobs that leave a bundle to run on their own."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def unbundle(self: Executor, bundle: Any, keys: Any = None) -> None:
@@ -189,7 +189,7 @@ def members_leave_a_bundle_without_a_lease() -> list[Change]:
 
 @planted
 def a_dissolved_bundle_has_succeeded() -> list[Change]:
-    """The members that leave a bundle count as succeeded."""
+    """Tasks that leave a bundle count as succeeded."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def report_bundle(self: Executor, report: Any, now: float) -> Any:
@@ -210,7 +210,7 @@ def members_of_a_bundle_start_twice() -> list[Change]:
 
 @planted
 def pause_lets_run() -> list[Change]:
-    """A pause keeps new leases back and lets those under way go on."""
+    """A pause holds back new leases, but lets running shards continue."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def queue(self: Steward, work: Any) -> None:
@@ -224,7 +224,7 @@ def pause_lets_run() -> list[Change]:
 
 @planted
 def cancel_lets_run() -> list[Change]:
-    """A cancel ends the run in the ledger and leaves its executors alone."""
+    """A cancel ends the run in the ledger, but does not stop its executors."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def revoke(self: Leasing, work: Any, *, drain: bool) -> None:
@@ -241,7 +241,7 @@ def cancel_lets_run() -> list[Change]:
 
 @planted
 def leases_before_the_plan_is_durable() -> list[Change]:
-    """The shards of a plan are leased when it is made, not when it is on disk."""
+    """Shards are leased before their plan is on disk."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def planned(self: Results, work: Any, run: LiveRun, report: Any) -> None:
@@ -259,7 +259,7 @@ def leases_before_the_plan_is_durable() -> list[Change]:
 
 @planted
 def attempts_are_not_counted() -> list[Change]:
-    """A shard that failed is tried again as if for the first time."""
+    """A failed shard is retried as if it were the first attempt."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def failed(self: Results, work: Any, run: Any, shard: LiveShard, report: Any) -> None:
@@ -274,7 +274,7 @@ def attempts_are_not_counted() -> list[Change]:
 
 @planted
 def outcomes_of_a_last_portion_are_dropped() -> list[Change]:
-    """The outcomes of a batch whose tasks are all done are not written."""
+    """The last outcomes of a batch are not written once all its tasks are done."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def take(self: BulkGroup, at_ms: int) -> Any:
@@ -287,7 +287,7 @@ def outcomes_of_a_last_portion_are_dropped() -> list[Change]:
 
 @planted
 def finished_tasks_are_adopted() -> list[Change]:
-    """Who takes a slot over runs its finished small tasks again."""
+    """A steward that takes over a slot runs its finished small tasks again."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def adopt(self: Steward, slot: int, name: str) -> None:
@@ -305,7 +305,7 @@ def finished_tasks_are_adopted() -> list[Change]:
 
 @planted
 def checkpoints_are_forgotten() -> list[Change]:
-    """A lease that is given again starts at the beginning."""
+    """A shard that is leased again starts from the beginning."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def release(self: LiveShard) -> None:
@@ -319,13 +319,13 @@ def checkpoints_are_forgotten() -> list[Change]:
 
 @planted
 def cursor_moves_in_the_run() -> list[Change]:
-    """The cursor is moved with each fact of a run, not once when it has succeeded."""
+    """The cursor moves with each fact of a run, instead of once when the run succeeds."""
     return [_cursor_in(("running", "failed", "succeeded", "partial"))]
 
 
 @planted
 def cursor_at_the_end_of_the_plan() -> list[Change]:
-    """The end of the plan, which lies behind its last value, is taken for the highest value."""
+    """The cursor is set to the end of the plan, which is past the highest value that was read."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def fact(self: LiveRun, state: str, **fields: Any) -> Any:
@@ -358,7 +358,7 @@ def _cursor_in(states: tuple[str, ...]) -> Change:
 
 @planted
 def commit_without_comparing() -> list[Change]:
-    """A sink takes what it is given, wherever its position is by then."""
+    """A sink accepts every commit without checking its stored position."""
 
     def commit(self: ModelSink, place: Place, start: int, expected: int, to: int, token: Token) -> bool:
         self.positions[place] = to
@@ -370,7 +370,7 @@ def commit_without_comparing() -> list[Change]:
 
 @planted
 def position_without_the_data() -> list[Change]:
-    """Who loses the comparison believes that what it had read is in the sink."""
+    """A commit with a stale position advances the sink's position without storing its records."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def commit(self: ModelSink, place: Place, start: int, expected: int, to: int, token: Token) -> bool:
@@ -385,7 +385,7 @@ def position_without_the_data() -> list[Change]:
 
 @planted
 def commit_under_a_token_of_its_own() -> list[Change]:
-    """A sink is told the epoch that the executor would have as a steward."""
+    """An executor commits with the epoch that it would have as a steward, not the epoch of its lease."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def commit(self: ModelSink, place: Place, start: int, expected: int, to: int, token: Token) -> bool:
@@ -402,13 +402,13 @@ def commit_under_a_token_of_its_own() -> list[Change]:
 
 @planted
 def errors_tell_secrets() -> list[Change]:
-    """The text of a failure is reported as the plugin wrote it."""
+    """A plugin's error text is reported without masking secrets."""
     return [(failures, "scrub", lambda text, values: text)]
 
 
 @planted
 def each_side_of_a_cut_keeps_its_own_plan() -> list[Change]:
-    """Two stewards that plan one run do not settle on one of the plans."""
+    """Two stewards that plan the same run do not agree on one plan."""
     return [(ModelSink, "agree", lambda self, run, plan: plan)]
 
 
@@ -417,19 +417,19 @@ def each_side_of_a_cut_keeps_its_own_plan() -> list[Change]:
 
 @planted
 def jobs_of_nobody() -> list[Change]:
-    """Work is leased for the default tenant, whosever task it is."""
+    """All work is leased for the default tenant, whichever tenant owns the task."""
     return [(LiveTask, "tenant", property(lambda self: "default"))]
 
 
 @planted
 def keys_of_all_tenants() -> list[Change]:
-    """A key means the same request, whichever tenant uses it."""
+    """An idempotency key identifies the same request, whichever tenant uses it."""
     return [(user_facts, "group_digest", lambda tenant, key, number: group_digest("", key, number))]
 
 
 @planted
 def lists_of_all_tenants() -> list[Change]:
-    """A list that is asked for one tenant has the tasks of all."""
+    """A task list for one tenant contains the tasks of all tenants."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def matching(self: TaskReads, arguments: dict[str, Any]) -> Any:

@@ -1,4 +1,4 @@
-"""Planted bugs of membership."""
+"""Planted bugs in membership."""
 
 from collections.abc import Callable
 from typing import Any
@@ -19,19 +19,19 @@ def planted(change: Callable[[], list[Change]]) -> Callable[[], list[Change]]:
 
 @planted
 def contacts_are_forgotten() -> list[Change]:
-    """The dead are never looked for again."""
+    """Dead members are never contacted again."""
     return [(Contacts, "pick_dead", lambda self: None)]
 
 
 @planted
 def accusations_are_borne() -> list[Change]:
-    """Who hears that it is suspected does not refute."""
+    """A node does not refute a suspicion about itself."""
     return [(LocalMember, "_refute", lambda self, accused, now: None)]
 
 
 @planted
 def equal_incarnation_wins() -> list[Change]:
-    """An alive of the same incarnation overrides a suspicion."""
+    """An alive message with the same incarnation overrides a suspicion."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def alive(self: Claims, claim: Any, teller: Any, now: float) -> None:
@@ -47,13 +47,13 @@ def equal_incarnation_wins() -> list[Change]:
 
 @planted
 def suspicions_never_end() -> list[Change]:
-    """A suspicion is never followed by a death."""
+    """A suspected member is never declared dead."""
     return [(Claims, "expired", lambda self, about, now: None)]
 
 
 @planted
 def others_raise_incarnations() -> list[Change]:
-    """Who suspects a member raises its incarnation, to be sure to be believed."""
+    """A node that declares a member dead also raises that member's incarnation."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def become(self: Claims, known: Any, incarnation: int, state: Any, now: float) -> None:
@@ -66,13 +66,13 @@ def others_raise_incarnations() -> list[Change]:
 
 @planted
 def old_claims_count() -> list[Change]:
-    """A claim of an earlier incarnation is taken."""
+    """A claim about an earlier incarnation is accepted."""
     return [(claims, "precedes", lambda incarnation, state, known: state is not known.state)]
 
 
 @planted
 def new_life_is_not_news() -> list[Change]:
-    """A restart within the same state is not told to the rest of the node."""
+    """Gossip does not report a member's restart if its state and address are unchanged."""
     return [
         (
             claims,

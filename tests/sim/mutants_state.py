@@ -1,4 +1,4 @@
-"""Planted bugs of ledgers, their merge rules, replication and the log."""
+"""Planted bugs in ledgers, their merge rules, replication and the log."""
 
 import hashlib
 from collections.abc import Callable, Iterable
@@ -36,7 +36,7 @@ def planted(change: Callable[[], list[Change]]) -> Callable[[], list[Change]]:
 
 @planted
 def acknowledge_before_fsync() -> list[Change]:
-    """A write counts as durable here as soon as it is handed to the log."""
+    """A write counts as locally durable as soon as it is handed to the log."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def write(self: Replicator, slot: int, facts: Any, now: float) -> int:
@@ -51,13 +51,13 @@ def acknowledge_before_fsync() -> list[Change]:
 
 @planted
 def acknowledge_before_replicate() -> list[Change]:
-    """The own disk counts as two."""
+    """The node's own disk counts as two copies."""
     return [(PendingWrite, "level", property(lambda self: 2 if self.local else 0))]
 
 
 @planted
 def stored_before_fsync() -> list[Change]:
-    """A replica says Stored when it has applied an envelope, not when its disk has it."""
+    """A replica sends Stored once it has applied an envelope, before the envelope is on disk."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def take(self: Replicator, sender: Any, items: list[bytes], now: float) -> None:
@@ -73,7 +73,7 @@ def stored_before_fsync() -> list[Change]:
 
 @planted
 def relayed_is_not_logged() -> list[Change]:
-    """What others wrote is applied and acknowledged, but not put into the own log."""
+    """A replica applies and acknowledges the writes of other nodes, but does not log them."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def take(self: Replicator, sender: Any, items: list[bytes], now: float) -> None:
@@ -88,7 +88,7 @@ def relayed_is_not_logged() -> list[Change]:
 
 @planted
 def time_out_claims_two() -> list[Change]:
-    """A write that nobody else confirmed in time is answered as if somebody had."""
+    """A write that no other replica confirmed in time is reported as confirmed."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def settle(self: Replicator, write_id: int, write: Any, *, late: bool = False) -> None:
@@ -103,13 +103,13 @@ def time_out_claims_two() -> list[Change]:
 
 @planted
 def torn_write_is_damage() -> list[Change]:
-    """A record that a crash cut short keeps the node from starting."""
+    """A log record that was truncated by a crash keeps the node from starting."""
     return [(log._Scan, "torn", lambda self: False)]
 
 
 @planted
 def boot_from_the_counter_alone() -> list[Change]:
-    """A restored data directory counts its boots on from where the backup was made."""
+    """A restored data directory continues its boot counter from the value in the backup."""
     return [(node, "boot_floor", lambda wall: 0)]
 
 
@@ -118,7 +118,7 @@ def boot_from_the_counter_alone() -> list[Change]:
 
 @planted
 def gaps_are_skipped() -> list[Change]:
-    """An envelope is taken although an earlier one of its author is missing."""
+    """An envelope is accepted although an earlier one from its author is missing."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def apply(self: Ledger, envelope: Any) -> Any:
@@ -133,7 +133,7 @@ def gaps_are_skipped() -> list[Change]:
 
 @planted
 def nothing_is_resent() -> list[Change]:
-    """What another replica lacks is found out and not sent."""
+    """A replica detects the envelopes that a peer lacks, but does not send them."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def compare(self: Replicator, sender: Any, slots: Any, *, answer: bool) -> None:
@@ -160,13 +160,13 @@ def first_of_a_range_is_not_resent() -> list[Change]:
 
 @planted
 def digests_are_ignored() -> list[Change]:
-    """A peer's digest is taken as proof that it has what we have."""
+    """A peer counts as in sync whatever its digest says."""
     return [(Replicator, "_compare_root", lambda self, sender, root: self.synced.add(sender))]
 
 
 @planted
 def hash_of_authors_alone() -> list[Change]:
-    """A slot's digest covers who wrote in it, not how far."""
+    """A slot's digest covers its authors, but not their sequence numbers."""
 
     def of(self: Ledger) -> bytes:
         return hashlib.blake2b(";".join(sorted(self.heads)).encode(), digest_size=8).digest()
@@ -176,13 +176,13 @@ def hash_of_authors_alone() -> list[Change]:
 
 @planted
 def strays_stay() -> list[Change]:
-    """A node that no longer is a replica of a slot keeps for itself what only it holds of it."""
+    """A former replica of a slot never hands over the data that only it holds."""
     return [(Replicator, "_offer_strays", lambda self, peer: None)]
 
 
 @planted
 def client_id_is_reused() -> list[Change]:
-    """The CRDT documents of all nodes and lives bear one client id."""
+    """The CRDT documents of all nodes and boots share one client id."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def init(self: document.Document, client_id: int) -> None:
@@ -198,7 +198,7 @@ def client_id_is_reused() -> list[Change]:
 
 @planted
 def wishes_are_not_numbered() -> list[Change]:
-    """A wish is given the revision of the first one, whatever is known already."""
+    """Every user request gets revision 1, whatever revisions already exist."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def wish(*arguments: Any, **named: Any) -> Any:
@@ -212,19 +212,19 @@ def wishes_are_not_numbered() -> list[Change]:
 
 @planted
 def wishes_in_order_of_arrival() -> list[Change]:
-    """Wishes count in the order in which a replica heard of them."""
+    """User requests apply in the order in which they reached a replica."""
     return [(merge, "_order", lambda wish: 0)]
 
 
 @planted
 def wishes_by_wall_clock() -> list[Change]:
-    """Of two wishes the one with the later time of day counts, whichever was made knowing the other."""
+    """User requests are ordered by wall clock, even if one was made in response to the other."""
     return [(merge, "_order", lambda wish: (wish.at_ms, wish.revision, wish.kind))]
 
 
 @planted
 def resume_undoes_cancel() -> list[Change]:
-    """A resume takes a cancel back."""
+    """A resume undoes a cancel."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def compact(state: dict[str, Any], requests: Any, wish: Any) -> None:
@@ -239,7 +239,7 @@ def resume_undoes_cancel() -> list[Change]:
 
 @planted
 def terminal_is_not_final() -> list[Change]:
-    """The fact of the larger token counts, even if it says running where another says succeeded."""
+    """The fact with the larger token wins, even if it says running and another says succeeded."""
 
     def fact_of(facts: Any) -> Any:
         values: Iterable[Any] = facts.values() if hasattr(facts, "values") else facts
@@ -250,7 +250,7 @@ def terminal_is_not_final() -> list[Change]:
 
 @planted
 def delete_is_forgotten_on_resume() -> list[Change]:
-    """Any wish after a delete brings the task back."""
+    """Any user request after a delete brings the task back."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def compact(state: dict[str, Any], requests: Any, wish: Any) -> None:
@@ -265,7 +265,7 @@ def delete_is_forgotten_on_resume() -> list[Change]:
 
 @planted
 def last_claim_heard_counts() -> list[Change]:
-    """The steward is who claimed last in order of arrival, not by the largest claim."""
+    """The claim that arrived last decides the steward, instead of the largest claim."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def add(self: Index, segment: Any, key: str, fact: Any) -> None:
@@ -281,7 +281,7 @@ def last_claim_heard_counts() -> list[Change]:
 
 @planted
 def early_facts_are_dropped() -> list[Change]:
-    """What was known of a task before its spec came is forgotten when it comes."""
+    """Facts that arrive before a task's spec are dropped when the spec arrives."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def index(self: Index, segment: Any, key: str, name: str, part: Any) -> None:
@@ -300,7 +300,7 @@ def early_facts_are_dropped() -> list[Change]:
 
 @planted
 def newer_kinds_go_to_everybody() -> list[Change]:
-    """What an older node does not know is sent to it all the same."""
+    """An older node is sent kinds of messages that it does not know."""
     return [(Core, "protocol_of", lambda self, node: PROTOCOL + 1)]
 
 
@@ -309,7 +309,7 @@ def newer_kinds_go_to_everybody() -> list[Change]:
 
 @planted
 def summary_forgets_the_one_before() -> list[Change]:
-    """A summary has only what its own runs have collected."""
+    """A summary of pruned runs drops what earlier summaries recorded."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def collected(work: Any, old: Any) -> Any:

@@ -1,4 +1,4 @@
-"""What the past runs of a task say about its next run, and which runs were unusual.
+"""Predicts a task's next run from its past runs, and finds the runs that were unusual.
 
     prediction   a moving average, and the band that held 80 % of its own errors
     baseline     the usual value of one figure at each hour of the week

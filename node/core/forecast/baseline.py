@@ -1,9 +1,9 @@
 """Decides whether a value is unusual for its hour of the week.
 
-The expected value is the median of the same season, corrected by the level of the last runs. All is on a log scale.
-A season is an hour of the week. Until that has two values, the same hour of any day stands in for it.
+The expected value is the median of the same season, corrected by the level of the last runs. Values are on a log scale.
+A season is an hour of the week. Until it has two values, the same hour of any day stands in for it.
 
-Invariant: in a known season, an unusual value does not move what is expected. Five in a row do: they are a new level.
+Invariant: in a known season, an unusual value does not move the expected value. Five in a row do: they are a new level.
 
 tests/node/core/forecast/test_baseline.py measures the constants on real volumes.
 """
@@ -18,13 +18,13 @@ Season = tuple[int, ...]
 """(hour, weekday), or () for a task without seasons. Each prefix is a wider season."""
 
 LEARNING = 14
-"""Values before the first is judged."""
+"""The number of values to learn from before any is judged."""
 KNOWN = 2
-"""Values after which a season is known."""
+"""The number of values after which a season is known."""
 KEPT = 8
-"""Values of each season."""
+"""The number of values kept for each season."""
 LEVEL = 7
-"""Values that make the level."""
+"""The number of recent values that determine the level."""
 NEW_LEVEL = 5
 DEVIATIONS = 3.0
 USUAL = 0.8
@@ -32,7 +32,7 @@ USUAL = 0.8
 
 
 class Baseline:
-    """An unusual value differs from the expected value by more than `least`, and by more than the `share` of it."""
+    """An unusual value differs from the expected value by more than `least`, and by more than a `share` of it."""
 
     def __init__(self, *, least: float, share: float) -> None:
         self._least, self._share = least, share
@@ -53,7 +53,7 @@ class Baseline:
         return band(self._median(season) + self._level(), self._errors) if self._seasons else None
 
     def remember(self, season: Season, value: float) -> None:
-        """Take a value without judging it."""
+        """Record a value without judging it."""
         scaled = math.log1p(value) - self._shift
         for length in range(len(season) + 1):
             values = self._seasons.setdefault(season[:length], [])
@@ -61,7 +61,7 @@ class Baseline:
             del values[:-KEPT]
 
     def add(self, season: Season, value: float) -> float | None:
-        """Take the next value. If it is unusual, returns what was expected."""
+        """Record the next value. If it is unusual, returns the expected value."""
         if not self._seasons:
             self.remember(season, value)
             return None

@@ -1,4 +1,4 @@
-"""Learns from the runs of one task that have ended, and says which of them were unusual."""
+"""Learns from the finished runs of one task, and reports which of them were unusual."""
 
 import datetime as dt
 from collections.abc import Callable, Iterator
@@ -22,13 +22,13 @@ RECENT = 60
 OLDEST = 2100
 """Runs that a node learns from: a week of runs every five minutes."""
 SAMPLES = 3
-"""Pruned runs that are remembered for each hour of the week. Their median bears one unusual run."""
+"""Pruned runs that are remembered for each hour of the week. Their median tolerates one unusual run."""
 GOOD = ("succeeded", "partial")
 MISSED = "deadline missed"
 
 
 class Figure(NamedTuple):
-    """Something that is measured of each run. `least`, `share`: see `Baseline`. `falls`: too little is unusual too."""
+    """A quantity measured for each run. `least`, `share`: see `Baseline`. `falls`: low values are unusual too."""
 
     text: Callable[[float], str]
     least: float
@@ -53,7 +53,7 @@ def _errors(run: RunFacts) -> int:
 
 
 def samples_of(old: TaskFacts, desired: merge.Desired) -> list[Sample]:
-    """What to remember of these runs and summaries, oldest first."""
+    """The samples to keep from these runs and summaries, oldest first."""
     found = {one.scheduled_ms: one for summary in old.summaries for one in summary.samples}
     partial = {request.run for request in desired.requests if request.kind != "run"}
     for name, run in old.runs.items():
@@ -89,7 +89,7 @@ def figures_of(fact: RunFact, errors: int) -> dict[str, float]:
 
 
 class PastRun(NamedTuple):
-    """`normal`: (figure, stream) -> value, if the user said that the run was normal."""
+    """`normal`: (figure, stream) -> value, if the user marked the run as normal."""
 
     fact: RunFact
     anomalies: list[Anomaly]
@@ -97,7 +97,7 @@ class PastRun(NamedTuple):
 
 
 class PastRuns:
-    """`recent`: by id, oldest first. `last_good`: the last run that delivered its records. `figures`: of that run."""
+    """`recent`: by id, oldest first. `last_good`: the last run that delivered its records. `figures`: its figures."""
 
     def __init__(self, effective: Effective) -> None:
         self.effective = effective
@@ -140,7 +140,7 @@ class PastRuns:
         spec, first = self.effective.spec, self.last_good is None
         self.last_good, self.figures = fact, figures_of(fact, errors)
         found = list(self._schemas.changes(fact.streams)) or ([] if first else list(_new_fields(fact)))
-        # A retry does only a part of the work. The first incremental run reads all that was there before.
+        # A retry does only a part of the work. The first incremental run reads all existing data.
         if kind != "retry" and not (first and spec.mode == "incremental"):
             self._milliseconds.add(self.figures["duration"] * 1000)
             found += self._compared(fact, judge=judge)
@@ -161,11 +161,11 @@ class PastRuns:
                 text = f"{figure.text(value)} instead of about {figure.text(usual)}"
                 found.setdefault(name, []).append(Anomaly(cause, f"{stream}: {text}" if stream else text))
         if "records" in found:
-            found.pop("bytes", None)  # the same news
+            found.pop("bytes", None)  # it would only repeat that anomaly
         return [anomaly for same in found.values() for anomaly in same[:10]]
 
     def _measured(self, fact: RunFact) -> Iterator[tuple[str, str, Baseline, float]]:
-        """Figure, stream, baseline and value: of the whole run, then the records of each of several streams."""
+        """Yields (figure, stream, baseline, value) for the whole run, then for each stream if it has several."""
         self._baselines = self._baselines or {name: figure.baseline() for name, figure in FIGURES.items()}
         for name, baseline in self._baselines.items():
             yield name, "", baseline, self.figures[name]
@@ -187,7 +187,7 @@ class PastRuns:
         return not self._baselines or self._baselines["records"].learning
 
     def records(self, due_ms: int) -> Band | None:
-        """How many records a run will read that is due then."""
+        """How many records a run that is due at this time will read."""
         return self._baselines["records"].predict(self._season(due_ms)) if self._baselines else None
 
     def seconds(self) -> Band | None:
@@ -197,7 +197,7 @@ class PastRuns:
 
 
 def _has_seasons(spec: TaskSpec) -> bool:
-    """Whether it runs at most once a minute and at least once a week."""
+    """Whether the task runs at most once a minute and at least once a week."""
     if spec.schedule is None:
         return False
     first = next_instant(spec.schedule, "UTC", dt.datetime(2001, 1, 1, tzinfo=dt.UTC))

@@ -13,7 +13,7 @@ ERRORS = 56
 """Errors that are remembered. More make the band steadier, and slower to follow a change."""
 LEAST_ERRORS = 2
 WEIGHT = 0.2
-"""Of the newest value in the moving average. The first values count alike, because a first run is often slow."""
+"""Weight of the newest value in the moving average. Early values count equally, because a first run is often slow."""
 
 
 def unscaled(scaled: float) -> float:
@@ -21,7 +21,7 @@ def unscaled(scaled: float) -> float:
 
 
 def band(scaled: float, errors: Sequence[float]) -> Band | None:
-    """Around a prediction on the log scale. None if too few errors are known."""
+    """The band around a prediction that is given on the log scale. None if too few errors are known."""
     if len(errors) < LEAST_ERRORS:
         return None
     low, *_, high = quantiles(errors, n=10)
@@ -46,7 +46,7 @@ class MovingAverage:
 
 
 def seconds_left(whole: float, *, elapsed: float, progress: float | None, by_rate: float | None) -> float:
-    """Blend the predicted duration with the run's own rate. The further the run is, the more its rate counts."""
+    """Blend the predicted duration with the run's own rate. The rate counts more as the run progresses."""
     left = whole - elapsed
     if by_rate is None or not progress:
         return max(0.0, left)

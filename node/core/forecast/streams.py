@@ -1,6 +1,7 @@
-"""What a run has read of each stream, and how the fields differ from those of earlier runs.
+"""Profiles each stream that a run reads, and finds how its fields differ from earlier runs.
 
-Each shard looks at the first records of a stream only. So a field that some records lack is never news.
+Each shard looks at the first records of a stream only. So a field that some records lack is never reported as new or
+gone.
 """
 
 import functools
@@ -13,14 +14,14 @@ from node.schema import Anomaly
 from state.facts import StreamProfile
 
 SAMPLE = 20
-"""Records that a shard looks at. Fields are compared once a task has read so many."""
+"""Records that a shard looks at. Fields are compared once a task has read this many."""
 MOST_STREAMS = 100
 MOST_FIELDS = 200
 MOST_BYTES = 32 << 10
-"""Of the profiles of one run. The ledger keeps them for every run."""
+"""Size limit for the profiles of one run. The ledger keeps them for every run."""
 
 SOMETIMES = 1
-"""The bit of a field that some records lack. The other bits are its types."""
+"""This bit marks a field that some records lack. The other bits are the field's types."""
 BITS = {str: 2, int: 4, float: 4, bool: 8, list: 16, dict: 32}
 WORDS = {2: "text", 4: "a number", 8: "a boolean", 16: "a list", 32: "an object"}
 
@@ -42,7 +43,7 @@ def _fields_of(record: Any) -> dict[str, int] | None:
 
 
 def is_name(name: object) -> bool:
-    """Whether it can be stored and shown."""
+    """Whether the name can be stored and shown."""
     return isinstance(name, str) and len(name) <= 100 and name.isprintable()
 
 
@@ -71,7 +72,7 @@ def added(
 
 
 def storable(streams: dict[str, StreamProfile], read: int) -> dict[str, StreamProfile]:
-    """Nothing if they lack some of the `read` records, as after a failed attempt or under a new steward."""
+    """The profiles to store. Empty if they miss some `read` records, as after a failed attempt or a new steward."""
     if sum(profile.records for profile in streams.values()) != read:
         return {}
     if len(msgspec.msgpack.encode(streams)) <= MOST_BYTES:
@@ -80,7 +81,7 @@ def storable(streams: dict[str, StreamProfile], read: int) -> dict[str, StreamPr
 
 
 class Schemas:
-    """The fields that earlier runs have found. A change is told once."""
+    """The fields that earlier runs have found. Each change is reported once."""
 
     def __init__(self) -> None:
         self._known: dict[str, StreamProfile] = {}

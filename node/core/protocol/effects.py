@@ -37,7 +37,7 @@ class Keep(msgspec.Struct, frozen=True):
 
 
 class Notice(msgspec.Struct, frozen=True):
-    """News for people who follow the mesh's events: a task changed its state."""
+    """An event for users who watch the mesh: a task changed its state."""
 
     kind: str
     data: dict[str, object]

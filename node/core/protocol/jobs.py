@@ -27,7 +27,7 @@ class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False,
 
 
 class FixedPlan(msgspec.Struct, frozen=True, array_like=True):
-    """The shards of a run, the cursor that it starts from, and what later runs are to be told of the source."""
+    """The shards of a run, the cursor that it starts from, and notes about the source for later runs."""
 
     shards: tuple[ShardPlan, ...]
     since: Since | None = None
@@ -44,7 +44,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `rate`: this shard's share of the task's `limits.rate`, in units per second.
     `dead_budget`: how many dead letters the shard may still set aside before it fails.
     `letters`: the records of a dead-letter replay, which take the place of the source. Their positions are 1..n; None
-    stands for a record that is not to run.
+    stands for a record to skip.
     `passed`: for each of the `letters`, how many transforms its record has passed already.
     `known`: the fields that published runs have found, for the transforms.
     `policy`: what the tenant may use. The node that runs the job sets it.
@@ -92,7 +92,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class Bundle(msgspec.Struct, frozen=True, array_like=True, eq=False):
-    """Solo jobs of one batch that differ only in key and spec. None has limits or secrets.
+    """Solo jobs of one batch that differ only in key and spec. None of them has limits or secrets.
 
     A bundle means the same as the list of its jobs, but a `Job` is made only for a member that needs one.
     """
@@ -111,8 +111,8 @@ Jobs = list[Job] | Bundle
 
 
 def unusable(read: int, written: int, drops: Drops, *, least: int) -> str:
-    """Why a run must not be published: its source had records, but none of them could be used; or it brought fewer
-    records than `least`. "" if it may.
+    """Why a run must not be published; "" if it may. Either none of the source's records could be used, or the run
+    wrote fewer records than `least`.
     """
     wrong = [(count, reason, example) for reason, (count, example, expected) in drops.items() if not expected]
     if wrong and not read:
@@ -143,7 +143,7 @@ def missing_cursor(since: Since | None, high: Any, records: int) -> str:
 class Counts(msgspec.Struct, array_like=True):
     """Records of one shard, and bytes read from its source, since the executor opened the shard for this attempt.
 
-    `fields`: those that no published run has found.
+    `fields`: the fields that no published run has found.
     """
 
     read: int = 0
@@ -157,9 +157,10 @@ class Counts(msgspec.Struct, array_like=True):
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     """A record that was set aside. `position`: `[end of its batch, step, index]`, so that a retry gives the same
-    record the same position. In a replay the end of a batch is the number of the letter, from 1.
+    record the same position. In a replay the end of a batch is the number of the dead letter, from 1.
 
-    `digest`: identifies the letter in place of its position, if a retry would cut the source into other batches.
+    `digest`: identifies the dead letter instead of its position, if a retry would split the source into different
+    batches.
     """
 
     shard: str
@@ -173,11 +174,11 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """What an executor tells of a job. `state`:
+    """An executor's report on a job. `state`:
 
     "progress"  after a commit, or after a second: position, counts, dead letters that are not stored yet
     "done"      a shard, solo or publish job has finished: position, counts, high, letters
-    "planned"   `plans` holds the shards, `since` the cursor from which they start, `notes` what later runs are told
+    "planned"   `plans` holds the shards, `since` the cursor from which they start, `notes` the notes for later runs
     "failed"    error, code, retryable, after; position, counts
     "stopped"   the executor was told to stop; position is what the sink holds
 
@@ -215,7 +216,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class BundleReport(msgspec.Struct, frozen=True):
-    """What a runner tells of a bundle. `done`: members that have succeeded, by their counts. `seconds`: how long they
+    """A runner's report on a bundle. `done`: members that have succeeded, by their counts. `seconds`: how long they
     took together. `last`: all other members are jobs of their own now, and send their own reports.
     """
 

@@ -17,7 +17,8 @@ region is not the default one.
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """What a voter has promised for the lease `name`: it grants no epoch below that of `promised`. `grant`: the token
-    that holds the lease, for `ttl` seconds from each time it was granted. `note`: the holder, in words for people.
+    that holds the lease, for `ttl` seconds from each time it was granted. `note`: a human-readable description of the
+    holder.
     """
 
     name: str
@@ -42,7 +43,7 @@ Kept = Promise | Known
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True):
-    """A question to a voter. `kind`: "take" (also renews), "release", "undo" (of a take of this round that failed) or
+    """A question to a voter. `kind`: "take" (also renews), "release", "undo" (reverts this round's failed take) or
     "read". `round`: the proposer's number for the request.
     """
 

@@ -38,7 +38,7 @@ MAX_UNPACKED = 32 << 20
 class NodeFacts(Message, frozen=True, array_like=True, tag="Facts"):
     """Any node -> any node, at first contact and on change: what this node offers, for eligibility and display.
 
-    `holds`: regions of which it stores tasks. `roots`: name -> (shared, fingerprint). `plugins`: "kind:name" ->
+    `holds`: the regions whose tasks it stores. `roots`: name -> (shared, fingerprint). `plugins`: "kind:name" ->
     version. `load`: see `node.schema.Node.load`. `bindings`: secret -> the only hosts that it may go to.
     """
 
@@ -67,7 +67,7 @@ class Lease(Message, frozen=True, array_like=True):
 
 
 class LeaseBundle(Message, frozen=True, array_like=True):
-    """Steward -> executor: the same as a Lease of all members. Answer: Succeeded, and Reports for other ends."""
+    """Steward -> executor: the same as a Lease of all members. Answer: Succeeded, or Reports for other outcomes."""
 
     since = 2
     bundle: Bundle
@@ -104,7 +104,8 @@ class Rates(Message, frozen=True, array_like=True):
 
 
 class Reports(Message, frozen=True, array_like=True):
-    """Executor -> steward: news of jobs. `credit`: how many (solo jobs, other jobs) the executor would take now.
+    """Executor -> steward: progress and results of jobs. `credit`: how many (solo jobs, other jobs) the executor would
+    take now.
     Answer: Acknowledged, for final reports.
     """
 

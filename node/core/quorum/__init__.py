@@ -28,7 +28,7 @@ Voters
 - A voter answers only when its promise is on disk.
 - It refuses an epoch that is not above its promise, even an equal epoch of another writer. While its grant may still
   be in force, it refuses every other writer.
-- It forgets a lock that nobody can have held for an hour. Otherwise locks with ever new names would fill the memory
+- It forgets a lock that has certainly been free for an hour. Otherwise a stream of new lock names would fill the memory
   and the messages between voters. It keeps the largest epoch of all forgotten locks and grants locks only epochs
   above that. So the epochs of a lock may skip numbers, but they only grow.
 
@@ -44,23 +44,23 @@ Electorates
 - An electorate is a set of members with weights and zones. It determines the voters of every slot. A member leaves
   the electorate when it is drained (weight 0), or when an operator forgets or revokes it. A dead or unreachable
   member stays. So each side of a partition keeps counting the other side, however long the partition lasts.
-- A node adds a new electorate beside the old ones. Each answer names the electorates that the voter knows. A request
+- A node adds a new electorate alongside the old ones. Each answer names the electorates that the voter knows. A request
   needs a majority in *each* electorate that any answer has named.
 - A node drops the old electorates when every member of all of them has confirmed the newest one and sent its
   promises.
 - It does not wait for nodes that were forgotten, or that were drained and have left. Their promises are known,
   because every other majority includes one of the nodes that made them. This fails if a majority of a slot's voters
-  is forgotten before they have answered. Then nobody votes for the length of a slot lease, and all else that these
-  voters had granted or promised is lost.
-- A new node, or one that has lost its file, neither votes nor asks until it has heard from all other members, and at
-  least one of them has voted before. If no member has ever voted, all begin when they have heard from each other and
-  no new member has appeared for a while. The node that founds a mesh begins at once.
+  is forgotten before they have answered. Then nobody votes for the length of a slot lease, and everything else that
+  these voters had granted or promised is lost.
+- A node that is new or has lost its file neither votes nor asks until it has heard from all other members. At least one
+  of them must have voted before. If no member has ever voted, all begin when they have heard from each other and no new
+  member has appeared for a while. The node that founds a mesh begins at once.
 
 Tasks that pause
 - A steward leases shards of a task with `on_partition = "pause"` only while it holds the slot's lease.
 - An executor asks the steward how much time is left on the lease, and names its jobs. It counts that time from when
-  it asked, and stops by itself in time. If a job was leased to another node while the executor was unreachable, the
-  job does not start.
+  it asked, and stops on its own before the time runs out. If a job was leased to another node while the executor was
+  unreachable, the job does not start.
 - When a steward loses contact with an executor, it waits until the time granted to that executor has passed. Only
   then does it lease the jobs again, even if the executor is back earlier: it may not know of the change yet. A
   steward that gave up a slot and got it back waits like this for all its executors.

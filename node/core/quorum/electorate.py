@@ -9,8 +9,8 @@ from sharding.placement import Candidate, Placement
 from sharding.slots import LOCAL, slot_in
 
 MAX_MAPS = 8
-"""Electorates in force at once. While so many wait for unreachable members, a node adds no new one. If no member is
-unreachable it adds one in any case, because two nodes with different newest electorates can only agree on a newer
+"""The most electorates in force at once. While this many wait for unreachable members, a node adds no new one. If all
+members are reachable it adds one anyway, because two nodes with different newest electorates can only agree on a newer
 one.
 """
 

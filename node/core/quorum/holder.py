@@ -9,7 +9,7 @@ from node.core.protocol.leases import LeaseToken
 from node.core.quorum.request import Result
 
 RETRY = 0.5
-"""Seconds between two attempts to take a lease, at most. Shorter sends more messages while another node holds it."""
+"""Longest pause between attempts to take a lease, in seconds. Shorter: more messages while another node holds it."""
 
 
 class Propose(Protocol):
@@ -64,8 +64,8 @@ class SlotLeases:
         return found
 
     def clear(self, slot: int, live: frozenset[NodeId], now: float) -> bool:
-        """Whether no lost executor may still run jobs of the slot. If this node gave up the slot and got it back, all
-        executors from before count as lost.
+        """Whether all lost executors must have stopped the slot's jobs by now. If this node gave up the slot and got it
+        back, all executors from before count as lost.
         """
         if now < self._unsure.get(slot, now):
             return False

@@ -28,8 +28,9 @@ MAX_TRIES = 8
 
 
 class LeaseConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """`ttl`: seconds that a slot's lease lasts. Shorter moves work sooner after a node has died, but needs faster
-    disks and networks. `stable_after`: seconds that the members must be unchanged before a new electorate is added.
+    """`ttl`: seconds that a slot's lease lasts. A shorter lease moves work sooner after a node has died, but needs
+    faster disks and networks. `stable_after`: seconds that the members must be unchanged before a new electorate is
+    added.
     """
 
     ttl: float = 15.0
@@ -96,7 +97,7 @@ class Leases:
             self.maps.load(item)
 
     def snapshot(self) -> list[bytes]:
-        """All that must be on disk, in as few items as possible."""
+        """Everything that must be on disk, in as few items as possible."""
         return [_encoder.encode(item) for item in (self.maps.known(), *self.voter.promises.values())]
 
     def kept(self, batch: int) -> None:
@@ -272,7 +273,7 @@ class Leases:
         self._send(request)
 
     def _undo_take(self, request: Round) -> None:
-        """A take has failed. Ask the voters that granted it to undo that. `_late_answer` asks those whose grant
+        """A take has failed. Ask the voters that granted it to undo their grant. `_late_answer` asks voters whose grant
         arrives later.
         """
         granted = request.granted()

@@ -9,15 +9,15 @@ from node.core.protocol.leases import NOBODY, Ask, LeaseToken, Told, margin
 from node.core.quorum.electorate import Electorate
 
 ROUND_TIMEOUT = 1.0
-"""Seconds that voters have to answer. Shorter fails sooner if a disk is slow; longer delays the news of a partition."""
+"""Seconds that voters have to answer. Shorter: a slow disk fails requests. Longer: a partition is noticed later."""
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
     """How a request ended.
 
     `won`: a majority granted it, until `until` on this node's clock.
-    `grant`: the token that holds the lease, if it is another one or the request was a read, for at most `left`
-    seconds more. `note`: its holder, in words for people.
+    `grant`: the token that holds the lease, for at most `left` more seconds. Except in a read, it is never the
+    request's own token. `note`: a human-readable description of its holder.
     `silent`: the voters that did not answer.
     `ready` False: this node may not ask yet, because it has not heard from all members.
     """

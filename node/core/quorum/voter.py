@@ -49,7 +49,7 @@ class Voter:
         return max((promise.promised[0] for promise in bound if promise is not None), default=0)
 
     def forget(self, now: float, after: float) -> None:
-        """Forget the locks that nobody can have held for `after` seconds.
+        """Forget the locks that have certainly been free for `after` seconds.
 
         This is safe: every majority includes a voter that granted the lock's last token. That voter still knows the
         token, or has a floor that is not below it.
@@ -114,7 +114,7 @@ class Voter:
 
 
 def _merged(mine: Promise | None, theirs: Promise) -> Promise:
-    """Of two grants to different writers, either may have the majority. So nobody gets the lease until both have
+    """If two grants went to different writers, either may have the majority. So nobody gets the lease until both have
     ended; a grant to the writer "" stands for that.
     """
     if mine is None:

@@ -9,11 +9,12 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `speeds`: which nodes read the target of a scheduled task quickly
 - `retry_delay`, `rate_share`: how long a shard waits before it is tried again, and its share of the rate limit
 - `run_start`: what a new run starts from: the cursor, the gaps, or the run that it retries
-- `pruning`: which old runs go, and what is kept of them
+- `pruning`: which old runs are removed, and what is kept of them
 - `queue`: which waiting work is next: fair shares between tenants, priorities, bulk groups
 - `eligibility`: which nodes can run a task, and why the others cannot
 - `leasing`: leases waiting work to executors, and takes it back
 - `results`: turns the reports of executors into facts: progress, retries, the end of a run
+- `run_counters`: counts ended runs and their records, by tenant
 - `dead_letters`: records that were set aside, and their replay
 - `executor`: which leased jobs this node runs
 
@@ -45,11 +46,12 @@ Leases
   one with the lower token counts, so all stewards lease the same shards. If both sides of a partition plan the run,
   they agree through the sink: the plan that reached it first counts.
 - A lease ends with a final report, with the death of the executor, or when the executor no longer has the job.
-- Executors tell the steward which jobs they have. If a job has no lease any more, because its executor was taken for
+- Executors tell the steward which jobs they have. If a job has no lease any more, because its executor was presumed
   dead, the steward leases it there again, or stops it.
 - A steward leases small tasks as a `Bundle`. Other nodes get them only if this node cannot run them, or is busy with
   slow work: slots spread the small tasks already.
-- Nothing that a steward believes protects the data. The sink's compare-and-set does. A wrong steward only costs time.
+- The data is protected by the sink's compare-and-set, not by anything that a steward believes. A wrong steward only
+  costs time.
 - A task with `on_partition = "pause"` is leased only while the steward holds the slot's majority lease
   (`node.core.quorum`).
 - The shards that may run at once share the task's rate evenly. When a shard ends, the others get its share, and the
@@ -61,6 +63,6 @@ Regions
 - When a region has been dead for its takeover time, the nodes with the copies steward its slots, under newer tokens.
   They run the tasks with `on_partition = "continue"` that are not pinned to the region. They run those with "pause"
   only when the home region has no voters left, because all its nodes were forgotten.
-- When the region returns, the ledgers merge, and the slots go home as to any preferred replica. A region that was
-  only cut off claims its slots again at once.
+- When the region returns, the ledgers merge, and its slots are handed back, as they are to any preferred replica. A
+  region that was only cut off claims its slots again at once.
 """

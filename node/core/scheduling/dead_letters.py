@@ -14,7 +14,7 @@ from state.merge import Request
 from state.portions import in_portions
 
 PORTION = 256 << 10
-"""Bytes of letters in one fact, roughly. Of a larger record, only the beginning of its JSON is kept."""
+"""Approximate bytes of dead letters in one fact. A larger record is cut to the beginning of its JSON."""
 
 
 def letter_id(run: str, shard: str, position: object) -> str:
@@ -43,7 +43,7 @@ def letters_from(run: str, reported: Iterable[DeadLetter], attempt: int, at_ms: 
 
 
 def in_facts(letters: Iterable[Letter]) -> Iterator[list[Letter]]:
-    """Divide the letters into portions of one fact each."""
+    """Divide the dead letters into portions of one fact each."""
     return in_portions(map(_shortened, letters), _size, PORTION)
 
 
@@ -60,15 +60,15 @@ def _shortened(letter: Letter) -> Letter:
 
 
 def stored(facts: TaskFacts, run: str) -> Collection[Letter]:
-    """The letters of a run that the ledger has."""
+    """The dead letters of a run that are in the ledger."""
     return facts.runs[run].letters.values() if run in facts.runs else ()
 
 
 def superseded(facts: TaskFacts, run: str, root: str) -> list[str]:
-    """Ids of the letters that a full run makes obsolete: those of other runs, except earlier attempts at it.
+    """Ids of the dead letters that a full run makes obsolete: those from other runs, except its earlier attempts.
 
-    `root`: the run that `run` retries, or `run` itself. A full run replaces what earlier runs wrote, and has met the
-    same records again. Replaying their letters too would write these records twice.
+    `root`: the run that `run` retries, or `run` itself. A full run replaces what earlier runs wrote, and has read the
+    same records again. Replaying their dead letters too would write these records twice.
     """
     roots = {
         name: (fact.origin if (fact := merge.run_fact(run.facts)) else "") or name
@@ -80,18 +80,16 @@ def superseded(facts: TaskFacts, run: str, root: str) -> list[str]:
 
 
 def left(request: Request, facts: TaskFacts) -> list[dict[str, object]]:
-    """The letters of a replay that are still listed. Two replays may ask for the same letter, and the other one may
-    have cleared it.
-    """
+    """The dead letters of a replay that are still listed. Another replay may have cleared some of them."""
     listed = {letter.id for _, letter in merge.letters_of(facts)}
     return [item for item in request.arguments.get("letters", ()) if item.get("id") in listed]
 
 
 def records(request: Request, facts: TaskFacts) -> tuple[object, ...]:
-    """The records that an executor replays, in the order of the request. None takes the place of a letter that was
+    """The records that an executor replays, in the order of the request. None takes the place of a dead letter that was
     cleared.
 
-    So each letter keeps its number, which is its position, in every attempt. A record that is null is sent as the
+    So each dead letter keeps its number, which is its position, in every attempt. A record that is null is sent as the
     text "null".
     """
     waiting = {item["id"] for item in left(request, facts)}
@@ -102,7 +100,7 @@ def records(request: Request, facts: TaskFacts) -> tuple[object, ...]:
 
 
 def passed(request: Request, facts: TaskFacts) -> tuple[int, ...]:
-    """For each letter of a replay, how many transforms have changed its record already.
+    """For each dead letter of a replay, how many transforms have changed its record already.
 
     The second part of a position is the number of the step that set the record aside: the source is 0, the first
     transform 1. If there are no transforms, the first sink is 1.
@@ -120,7 +118,7 @@ def _step(position: object) -> int:
 
 
 def replayed(request: Request, reported: Iterable[DeadLetter]) -> set[str]:
-    """Ids of the letters that a replay set aside again. Positions are the numbers of the letters, from 1."""
+    """Ids of the dead letters that a replay set aside again. Their positions are their numbers, from 1."""
     originals, again = request.arguments.get("letters", ()), set()
     for letter in reported:
         index = letter.position[0] if isinstance(letter.position, list | tuple) else letter.position

@@ -14,7 +14,7 @@ PROGRAM = "program:"
 
 
 class Needs(msgspec.Struct, frozen=True, kw_only=True):
-    """What a task needs of a node. `plugins`: as "kind:name". `roots`: name -> fingerprint. `origin`: the node that
+    """What a task needs from a node. `plugins`: as "kind:name". `roots`: name -> fingerprint. `origin`: the node that
     accepted the task, and so has its roots.
     """
 
@@ -28,7 +28,7 @@ class Needs(msgspec.Struct, frozen=True, kw_only=True):
 def refusals(
     node: NodeId, facts: NodeFacts, needs: Needs, region: str = "", *, drained: bool = False
 ) -> list[str]:
-    """Why this node cannot run the task, in words for people; empty if it can.
+    """Human-readable reasons why this node cannot run the task; empty if it can.
 
     `region`: the steward's region; the task stays there unless it names a region or nodes. `drained`: the node is
     paused because it is drained.

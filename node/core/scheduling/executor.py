@@ -6,7 +6,7 @@ here. A final report is repeated to the slot's current steward until a steward c
 
 Credit. Each steward is told how many more jobs this node would take. `concurrency` limits long jobs, which plan or run
 a shard. Solo jobs may be tiny, so the node takes as many as it can do in `AHEAD` seconds, judging by their recent mean
-duration. That keeps it busy, and a pause still acts quickly. Jobs that publish count with them as short jobs. So a
+duration. That keeps it busy, and a pause still acts quickly. Jobs that publish also count as short jobs. So a
 result is published even while long jobs that wait for their rate limits take all other places.
 
 Bundles. The members of a bundle share one lease. A member gets a lease of its own as soon as anything concerns it
@@ -29,12 +29,12 @@ from node.core.quorum.permit import RunPermits
 from state.replication.messages import Send
 
 AHEAD = 0.1
-"""Seconds of work that is leased ahead. Longer needs fewer messages, but pause and priority act later."""
+"""Seconds of work that is leased ahead. Longer: fewer messages, but pause and priority act later."""
 MAX_SHORT = 2000
 QUICK = 0.0005
 """Seconds. If solo jobs take less, a steward gains nothing by sending them to another node."""
 QUICK_FOR = 1.0
-"""Seconds for which that is assumed of the next jobs too, unless a bundle is dissolved."""
+"""Seconds for which the next jobs are assumed to be quick too, unless a bundle is dissolved."""
 SHORT = ("solo", "publish")
 """The kinds of jobs that need credit for short jobs."""
 REPEAT = 1.0
@@ -49,7 +49,7 @@ FINAL = frozenset({"done", "planned", "failed", "stopped"})
 
 class _Lease:
     """`diverged`: the new steward knows a position from another execution of this job, and this execution's positions
-    would set it back. This does not matter if the sink tells the position, because then all executions report the
+    would set it back. This does not matter if the sink reports the position, because then all executions report the
     same one.
     """
 
@@ -75,7 +75,7 @@ class _Lease:
 
 
 class _BundleLease(NamedTuple):
-    """`members`: those that have not ended and have no lease of their own."""
+    """`members`: the jobs that have not ended and have no lease of their own."""
 
     members: set[JobKey]
     owner: NodeId
@@ -107,7 +107,7 @@ class Executor:
         self._final: dict[JobKey, tuple[Report, NodeId, float]] = {}
         self._bundles: dict[Bundle, _BundleLease] = {}
         self._succeeded: dict[JobKey, tuple[messages.Succeeded, NodeId, float]] = {}
-        """As `_final`, for members of bundles."""
+        """Like `_final`, for members of bundles."""
         self._quick_until = -math.inf
         self._short = 0
         self._mean = AHEAD / concurrency
@@ -230,8 +230,8 @@ class Executor:
         self.gate.ready.clear()
 
     def may_go_on(self, steward: NodeId, told: messages.PauseTold, now: float) -> None:
-        """A steward tells how long jobs may run under the leases of their slots."""
-        for key in told.not_leased:  # a running job gets no more time, and stops by itself
+        """A steward reports how long jobs may run under the leases of their slots."""
+        for key in told.not_leased:  # a running job gets no more time, and stops on its own
             held = self._leases.get(key)
             if held is not None and held.owner == steward and not held.stopping and self.gate.waits(key):
                 self._stop(key, held, drain=True)
@@ -303,7 +303,7 @@ class Executor:
         self._outbox.setdefault(owner, [])  # Reports carry the credit
 
     def _took(self, seconds: float, jobs: int = 1) -> None:
-        """So many solo jobs took so long each."""
+        """Update the mean duration: `jobs` solo jobs took `seconds` each."""
         self._mean += (1 - 0.95**jobs) * (max(seconds, 1e-6) - self._mean)
 
     def acknowledged(self, keys: list[JobKey]) -> None:

@@ -25,21 +25,21 @@ from state.replication.messages import Send
 
 BULK_AT_ONCE = 500
 BULK_SHARED = 32
-"""Tasks of one lease while other tenants wait. Larger leases follow the weights only over a longer time."""
+"""Tasks per lease while other tenants wait. With larger leases, the shares take longer to match the weights."""
 MIN_BUNDLE = 3
-"""Fewer jobs cost less one by one."""
+"""The smallest bundle. Fewer jobs are cheaper to lease one by one."""
 MAX_TURNS = 400
 """Items served in one call of `pump`, to keep the call short. The next event continues."""
 MAX_UNITS = 500
 """Jobs leased in one call of `pump`, for the same reason: about 5 ms."""
 READ_UNITS = 25
-"""Reading the specs of a bulk group costs as much as so many leases, also if no node can take it."""
+"""Reading the specs of a bulk group costs as much as this many leases, even if no node can take it."""
 LOST_AFTER = 5.0
 """Seconds after which a job is leased again if its executor does not have it."""
 
 
 class Leasing:
-    """`executor`: that of this node."""
+    """`executor`: this node's executor."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Leasing:
         self.credit: dict[NodeId, Credit] = {}
         self._executor = executor
         self._own_credit = Credit(0, 0)
-        """That of `executor`. `pump` reads it before each lease."""
+        """The credit of this node's executor. `pump` reads it before each lease."""
         self._loads: dict[NodeId, float] | None = None
         self._still_parking = False
         """The last `pump` parked items, and ran out of turns."""
@@ -122,7 +122,7 @@ class Leasing:
         return any(shard is wanted and shard.node == node for shard in run.leased())
 
     def _may_begin(self, slot: int) -> bool:
-        """Whether this node holds the slot's lease, and no lost executor may still run jobs under it."""
+        """Whether this node holds the slot's lease, and all lost executors must have stopped their jobs by now."""
         now = self.table.now
         live = self.table.ownership.live()
         return self._slot_leases.left(slot, now) > 0 and self._slot_leases.clear(slot, live, now)
@@ -211,12 +211,12 @@ class Leasing:
         self._still_parking = self.table.backlog.parked > parked
 
     def unpark(self) -> None:
-        """Try the parked items again, once the last try is through. Otherwise the work behind them never has a turn."""
+        """Try the parked items again, once the last pass is complete. Otherwise later work never gets a turn."""
         if not (self._still_parking and self.table.backlog.waiting):
             self.table.backlog.unpark()
 
     def _takes_short(self, room: list[Credit]) -> bool:
-        """Whether to lease short jobs now. `room`: the credits, that of this node first.
+        """Whether to lease short jobs now. `room`: the credit of each node, this node first.
 
         Quick jobs wait until this node has room for many. Otherwise each report would start a smaller bundle, as in the
         silly window syndrome of TCP (RFC 813).
@@ -389,12 +389,12 @@ class Leasing:
             self.table.backlog.push(work)
 
     def holding(self, node: NodeId, keys: list[JobKey]) -> None:
-        """The executor tells which jobs of this steward it still has. Old leases that are missing were lost, and are
-        given again.
+        """The executor reports which of this steward's jobs it still has. Old leases that are missing were lost, so
+        their jobs are leased again.
 
         It may also have jobs that are not leased to it any more, because it was unreachable for a while. Such a job
-        must stop, or be leased to it again. Otherwise it goes on while its task is paused, takes a place, and may undo
-        the work of another node.
+        must stop, or be leased to it again. Otherwise it keeps running while its task is paused, takes a place, and may
+        undo the work of another node.
         """
         before = self.table.now - LOST_AFTER
         held = set(keys)
@@ -440,7 +440,7 @@ class Leasing:
         self.table.effects.append(Send(node, messages.Revoke([key], self.table.token(task.slot), paused)))
 
     def _bulk_needs(self, node: NodeId, task: TaskId) -> bool:
-        """Whether a job that the node has for a task that is not live is of use: it is leased there, or to no node."""
+        """Whether the node's job for a bulk task is useful: it is leased to that node, or unleased and not done."""
         group = self.table.group_of(task.slot, task.batch, task.place)
         if group is not None:
             return group.leased[task.place][0] == node

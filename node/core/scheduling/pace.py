@@ -1,4 +1,4 @@
-"""Tells how fast a run reads now. Times are in milliseconds."""
+"""Measures how fast a run is reading. Times are in milliseconds."""
 
 from collections import deque
 
@@ -7,7 +7,7 @@ WINDOW = 15_000
 STEP = 1_000
 """The shortest time between two marks, and the shortest that gives an average."""
 STILL = 5_000
-"""After this long without a report nothing runs. Executors report every second."""
+"""After this long without a report, the run counts as idle. Executors report every second."""
 
 
 class Pace:

@@ -1,4 +1,4 @@
-"""Chooses the old runs of a task that can go, and sums up what later runs need of them; see `state.summaries`."""
+"""Chooses the old runs of a task to remove, and summarises what later runs need from them; see `state.summaries`."""
 
 import functools
 from collections import Counter
@@ -18,13 +18,13 @@ from state.facts import Collected, Fact, Summary, key_of, united
 from state.summaries import by_schedule, is_past
 
 KEEP_SHARDS = 50_000
-"""Of the runs that are kept, together. They take about 2 MiB in a backup, and 60 MB of memory."""
+"""The most shards in all kept runs together. They take about 2 MiB in a backup, and 60 MB of memory."""
 
 Ordered = TypeVar("Ordered", int, str)
 
 
 def surplus(work: LiveTask, keep: int) -> list[str]:
-    """The runs before the last `keep`. None until a quarter more have gathered, because a summary is written whole."""
+    """The runs before the last `keep`. Empty until a quarter more pile up, as each summary is written in full."""
     runs, shards = work.facts.runs, 0
     names = sorted(runs, reverse=True)
     for count, name in enumerate(names[:keep]):
@@ -112,7 +112,7 @@ def _counted(old: TaskFacts) -> Summary:
 
 
 def _collected(work: LiveTask, old: TaskFacts) -> Iterator[Collected]:
-    """One for each revision, because a cursor that the user sets outdates the revisions before it."""
+    """One entry per revision, because a cursor that the user sets invalidates the earlier revisions."""
     generation = work.effective.generation
     found = merge.collected(old, generation)
     usable = (part for _, part in merge.covered(old, generation) if all(map(ordering.parse, part)))

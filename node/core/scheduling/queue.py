@@ -6,9 +6,9 @@ Shares are fair by virtual time (start-time fair queueing; Goyal, Vin and Cheng,
 advances by the jobs it is given, divided by its weight. The tenant whose clock is furthest behind is next. No clock is
 behind the start of the last lease, so idle time earns nothing.
 
-A bulk group is queued as one item. It holds unsharded one-off tasks of one batch and priority, of which nothing but
-the spec is known. Such a task costs four bytes until it is leased, and one bit in a bitmap when it is done.
-With the first unusual event (a user's request, a failure, a dead letter) the task leaves the group and becomes a
+A bulk group is queued as one item. It holds unsharded one-off tasks of one batch and priority that have no facts other
+than their spec. Such a task costs four bytes until it is leased, and one bit in a bitmap when it is done. With the
+first unusual event (a user's request, a failure, a dead letter) the task leaves the group and becomes a
 `task.LiveTask`.
 """
 
@@ -59,7 +59,7 @@ def _level(item: Item) -> int:
 
 
 class _Lane:
-    """The short items or the long items. They take different places on a node, so each kind is shared by itself.
+    """The short items or the long items. They take different places on a node, so each kind is shared out separately.
 
     `queues`: tenant -> level -> items by deadline and arrival. Empty queues are removed.
     """
@@ -135,7 +135,7 @@ class Backlog:
         return len(self._lanes[True].queues) > 1
 
     def limit(self, limits: Mapping[str, int], items: Iterable[Item]) -> None:
-        """Replace the limits. `items`: all that may have leased jobs now."""
+        """Replace the limits. `items`: all items that may have leased jobs now."""
         self.limits, self._served = limits, {tenant: set() for tenant in limits}
         for item in items if limits else ():
             self.track(item)

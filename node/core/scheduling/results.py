@@ -165,13 +165,13 @@ class Results:
             for some in in_facts(found):
                 self.table.write_for(work, "l", run.name, Letters(some), numbered=True)
             run.with_letters += len(found)
-        if report.state == "done":  # its letters may still be on their way from another replica
+        if report.state == "done":  # its dead letters may still be on their way from another replica
             run.with_letters = max(run.with_letters, report.counts.dead)
 
     def _replayed(self, work: LiveTask, run: LiveRun, report: Report) -> None:
-        """Clear the letters that were replayed with success. They leave the list when the run is published."""
+        """Clear the dead letters that were replayed successfully. They leave the list when the run is published."""
         originals = left(run.request, work.facts)
-        # A resumed attempt does not report the letters that the attempt before it has set aside again.
+        # A resumed attempt does not report the dead letters that the previous attempt set aside again.
         if report.state != "done" or report.counts.read < len(originals):
             return
         again = replayed(run.request, report.letters)
@@ -343,7 +343,7 @@ class Results:
                     self._record_progress(work, work.run)
 
     def _record_progress(self, work: LiveTask, run: LiveRun) -> None:
-        """Of as many shards as fit into a fact, the leased ones first. The sinks know the positions of the others."""
+        """Record as many shards as fit into a fact, leased ones first. The sinks know the others' positions."""
         units = [run.step] * bool(run.step.error) + run.shards.begun()
         live = (
             (shard.key, shard.live(run.token))

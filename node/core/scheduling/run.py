@@ -69,7 +69,7 @@ class LiveShard:
         self.stalled = 0
         """Failed attempts in a row that did not advance the position."""
         self.waits = 0
-        """Of the attempts since the last progress, those that ended because the source asked to wait."""
+        """Attempts since the last progress that ended because the source asked to wait."""
         self.stuck_since = 0.0
         self._failed_at: Any = None
         self.position: Any = None
@@ -157,7 +157,7 @@ class LiveShard:
 
 
 ByState = defaultdict[str, dict[str, LiveShard]]
-"""State -> key -> shard; the shard that came into the state first is first. `_BEGUN`: see `Shards.begun`."""
+"""State -> key -> shard; shards are in the order in which they entered the state. `_BEGUN`: see `Shards.begun`."""
 
 
 class Shards(dict[str, LiveShard]):
@@ -305,8 +305,8 @@ class LiveRun:
         self.phase = "shards"
 
     def advance(self) -> None:
-        """Go on to publish when every shard has ended. All must have succeeded; in a run over ranges, those of one
-        part.
+        """Move on to publishing when every shard has ended. All must have succeeded. In a run over ranges, it is enough
+        that all shards of one part have.
         """
         if self.phase != "shards" or self.solo or self.open or self.unpublishable():
             return
@@ -330,7 +330,7 @@ class LiveRun:
 
     @property
     def continues(self) -> bool:
-        """Whether the run goes on where the last one ended, without a field as a cursor."""
+        """Whether the run continues where the last one ended, without a field as a cursor."""
         return (
             self.solo
             and self.effective.spec.mode == "incremental"
@@ -352,8 +352,8 @@ class LiveRun:
         return self.shards.within("failed", "cancelled")
 
     def finished(self) -> tuple[str, ...]:
-        """The shards that may be published. Of a part of a range, all shards or none: the next run collects the whole
-        part again if one is missing. A shard that covers no part is needed for all.
+        """The shards that may be published. A part of a range is published only if all its shards succeeded; otherwise
+        the next run collects the whole part again. If a shard that covers no part has failed, nothing is published.
         """
         missing = {repr(shard.plan.covers) for shard in self.failed()}
         if repr(None) in missing:
@@ -375,7 +375,7 @@ class LiveRun:
         return self.shards.get(key.shard)
 
     def fresh(self, fields: Fields) -> Fields:
-        """The fields that no shard has reported before. Only these are stored: thousands of shards have the same."""
+        """The fields that no shard has reported before. Only these are stored, as thousands of shards repeat them."""
         new: Fields = {}
         for stream, names in fields.items():
             known = self.found.get(stream, ())
@@ -420,7 +420,7 @@ class LiveRun:
 
 
 def weight_before(plan: PlannedShard, at: Any) -> float:
-    """The part of a shard's weight that lies before the position `at`; 0 if its positions are no numbers."""
+    """The part of a shard's weight that lies before the position `at`; 0 if its positions are not numbers."""
     start = plan.start or 0
     if not all(isinstance(number, int | float) for number in (at, start, plan.end)) or plan.end <= start:
         return 0.0

@@ -10,9 +10,9 @@ from state.facts import Totals
 
 
 class RunCounters:
-    """Of the runs that this node schedules. `runs`: (tenant, final state) -> runs.
+    """Counters for the runs that this node schedules. `runs`: (tenant, final state) -> runs.
 
-    `records`: what became of records -> tenant -> their number. `read_bytes`: tenant -> bytes read from sources.
+    `records`: outcome -> tenant -> number of records. `read_bytes`: tenant -> bytes read from sources.
     """
 
     def __init__(self) -> None:
@@ -21,7 +21,7 @@ class RunCounters:
         self.read_bytes: Counter[str] = Counter()
 
     def tenants(self) -> set[str]:
-        """The tenants of which anything was counted."""
+        """The tenants that have any count."""
         return {tenant for tenant, _ in self.runs} | self.read_bytes.keys()
 
     def add_progress(self, tenant: str, before: Totals, after: Totals) -> None:

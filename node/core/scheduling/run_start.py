@@ -34,15 +34,15 @@ def opened(work: LiveTask, request: Request, token: Token, now_ms: int, *, shard
 
 
 def _least(work: LiveTask) -> int:
-    """How many records the next run must have. Without a word of the user, an empty full run must not replace records
-    that an earlier run has published.
+    """How many records the next run must have. Unless the user says otherwise, an empty full run must not replace
+    records that an earlier run has published.
     """
     spec = work.effective.spec
     if spec.expect.records is not None:
         return spec.expect.records
     if spec.mode != "full" or all(sink.get("mode") in ADDING for sink in spec.sink):
         return 0
-    packed = work.entry.outcome(work.id.place)  # of a small first run
+    packed = work.entry.outcome(work.id.place)  # the outcome of a small first run
     known = (merge.run_fact(run.facts) for run in work.facts.runs.values())
     published = any(fact is not None and fact.published and fact.totals.written for fact in known)
     published |= any(summary.totals.written for summary in work.facts.summaries)
@@ -74,8 +74,8 @@ def prepare(table: SchedulerState, work: LiveTask, run: LiveRun) -> None:
 def _continued(work: LiveTask, run: LiveRun) -> str:
     """The earlier run whose positions this run takes over. "": none.
 
-    That is the run which the user retries. If the source gives each record only once, such as a queue, it is also the
-    last run if that run was not published: what it has committed can be published by a later run only.
+    Usually that is the run that the user retries. Some sources, such as queues, deliver each record only once. For
+    them, an unpublished last run is continued too, because only a later run can publish what it has committed.
     """
     if run.request.origin and not _overtaken(work, run):
         return run.request.origin
@@ -95,7 +95,7 @@ def _continued(work: LiveTask, run: LiveRun) -> str:
 def _overtaken(work: LiveTask, run: LiveRun) -> bool:
     """Whether the retry of a failed run must start like a new run, so that no record is collected twice.
 
-    That is so if a later run has collected what the failed run was to collect, or if the task was replaced.
+    That is the case if a later run has collected what the failed run was to collect, or if the task was replaced.
     """
     name = run.request.origin
     facts = {known: fact for known, of in work.facts.runs.items() if (fact := merge.run_fact(of.facts))}
@@ -196,7 +196,9 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int) -> Job
 
 
 def _reported_letters(run: LiveRun) -> int:
-    """The ledger may have more letters than the checkpoints include. The next attempt finds and counts those again."""
+    """The ledger may have more dead letters than the checkpoints include. The next attempt finds and counts those
+    again.
+    """
     return run.with_letters and min(run.with_letters, run.totals().dead)
 
 

@@ -1,6 +1,6 @@
-"""Tells which nodes read the target of a task quickly. `make bench-scheduling` measures the gain.
+"""Learns which nodes read the target of a task quickly. `make bench-scheduling` measures the gain.
 
-Only the steward knows it, so a new steward learns it again.
+Only the steward knows the speeds, so a new steward learns them again.
 """
 
 import math
@@ -8,9 +8,9 @@ import math
 from gossip.identity import NodeId
 
 SLOW = 1.5
-"""A node is avoided if a record takes so many times as long there as on the fastest node."""
+"""A node is avoided if a record takes this many times as long there as on the fastest node."""
 WORTH_LEARNING = 1.0
-"""Seconds. If no shard of a task takes so long, another node would gain too little."""
+"""Seconds. If no shard of a task takes this long, another node would gain too little."""
 PROBE_EVERY, MOST_BETWEEN = 4, 40
 """Shards between two tries of another node. A node that was five times slower waits five times as long."""
 
@@ -20,7 +20,7 @@ class Speeds:
 
     def __init__(self) -> None:
         self._costs: dict[NodeId, float] = {}
-        """Seconds a record in the last shard of each node, the oldest first."""
+        """Seconds per record in the last shard of each node, the oldest first."""
         self._since_probe = 0
 
     def add(self, node: NodeId, seconds: float, records: int | None) -> None:

@@ -21,7 +21,7 @@ from state.replication.behind import CatchUp
 from state.replication.replicator import Replicator
 
 KEEP_RUNS = 200
-"""Of each task. Each takes about 4 KB of memory, and adds a little to the cost of every later run."""
+"""Runs that are kept per task. Each takes about 4 KB of memory, and adds a little to the cost of every later run."""
 FEW = 16
 """If more small tasks than this end together, one notice gives their number, instead of one notice for each."""
 
@@ -59,7 +59,7 @@ class SchedulerState:
         self.now = 0.0
         self.wall_ms = 0
         self.protocol = OLDEST
-        """What the whole mesh speaks."""
+        """The protocol that the whole mesh speaks."""
         self.keep_runs = KEEP_RUNS
         self.default_retry = Retry()
         """For tasks that have no retry policy of their own."""
@@ -103,8 +103,9 @@ class SchedulerState:
     def next_run(self, work: LiveTask) -> Request | None:
         """The run of the task that may start here now, or None.
 
-        The end of the run before must be in the ledger first, because the new run starts from the cursor, the coverage
-        and the dead letters that it has left. A paused task starts a run only to end it, if the run was cancelled.
+        The end of the previous run must be in the ledger first, because the new run starts from the cursor, the
+        coverage and the dead letters that it has left. A paused task starts a run only to end it, if the run was
+        cancelled.
         """
         if (work.id.slot, work.id.batch) in self.unsaved or work.run is not None or work.ending:
             return None
@@ -145,8 +146,8 @@ class SchedulerState:
         return held is not None and held < self.replicator.ledger(slot).claim()
 
     def leave(self, slot: int) -> None:
-        """Steward the slot no longer. The next steward needs a newer token, even if it is this node again: jobs
-        leased under the old token may run on, and their reports go unrecorded.
+        """Stop stewarding the slot. The next steward needs a newer token, even if it is this node again: jobs
+        leased under the old token may keep running, and their reports go unrecorded.
         """
         del self.mine[slot]
         self._left.add(slot)

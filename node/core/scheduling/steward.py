@@ -32,18 +32,18 @@ from state.summaries import is_past
 MAX_HANDOVER = 256
 """Slots offered to one node at once."""
 UNPARK_INTERVAL = 0.25
-"""Seconds between attempts to lease work that no node could take. Shorter costs more CPU if much work waits."""
+"""Seconds between attempts to lease work that no node could take. Shorter: more CPU if much work waits."""
 UNPARK_EACH = 0.0001
-"""The same for each parked item, while other nodes run bundles. The attempts then take about a fifth of the time."""
+"""That interval per parked item, while other nodes run bundles. The attempts then take about a fifth of the time."""
 HANDOVER_INTERVAL = 1.0
 ADOPT_AT_ONCE = 5000
 """Bulk tasks of new slots that are taken up between two ticks: about 20 ms. A node that took up a million at once would
-answer nothing for seconds, and lose its slots for that.
+answer nothing for seconds, and lose its slots as a result.
 """
 KEEP_DECODED = 64
 """Waiting batches whose specs stay decoded. That saves a microsecond for each task, but doubles its memory."""
 SINGLE = 20
-"""A batch or a live task costs about as much as so many bulk tasks."""
+"""A batch or a live task costs about as much as this many bulk tasks."""
 
 
 class Steward:
@@ -92,7 +92,7 @@ class Steward:
                 self._touched.update((slot, batch, index) for index in fact.indices)
             elif (
                 author != self.table.writer or kind == "l"
-            ):  # shards have their dead letters written for them
+            ):  # this node also writes dead letters outside the steward, on behalf of shards
                 if kind == "e":
                     self._dirty_slots.add(slot)
                 elif kind == "o":
@@ -102,7 +102,7 @@ class Steward:
                     self._touched.add((slot, batch, int(rest.split("|")[1])))
 
     def appended(self, write: int) -> None:
-        """This log write is durable: begin what waited for it."""
+        """This log write is durable: start the work that waited for it."""
         saved: dict[int, set[str]] = {}
         for slot, batch in [at for at, number in self.table.unsaved.items() if number <= write]:
             del self.table.unsaved[slot, batch]
@@ -315,7 +315,7 @@ class Steward:
         ledger = self.table.replicator.ledger(slot)
         entry = ledger.batches[name]
         for group in self.table.bulk.get((slot, name), ()):
-            group.drop_done(entry.done)  # also while another part of the batch is not durable
+            group.drop_done(entry.done)  # even while another part of the batch is not durable
         if (slot, name) in self.table.unsaved:
             return
         kinds: dict[Kind, list[int]] = {}
@@ -405,7 +405,7 @@ class Steward:
         if (request := self.leasing.to_begin(work)) is not None:
             self._cancel(work, self._begin(work, request))
         self.results.end_if_over(work)
-        if work.scheduled:  # also during a run: what falls due meanwhile is skipped or queued
+        if work.scheduled:  # even during a run: runs that fall due are skipped or queued
             self.table.wake(work, self.table.now + work.until_next(self.table.wall_ms))
         if work.run is not None:
             self._queue(work)
@@ -447,7 +447,7 @@ class Steward:
     # ---- beginning a run
 
     def _prune(self, work: LiveTask) -> None:
-        """After a run, because this node has then caught up with the other replicas."""
+        """Prune old runs. Called after a run, because this node has then caught up with the other replicas."""
         table = self.table
         if (
             len(work.facts.runs) > 1

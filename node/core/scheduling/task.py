@@ -32,7 +32,7 @@ SKEW_MS = 60_000
 """By how much the clocks of two nodes may differ before one counts as ahead."""
 
 WORTH_TELLING = 0.1
-"""The smallest relative change of a shard's rate that its executor is told. Smaller sends more messages when one of
+"""The smallest relative change of a shard's rate that is sent to its executor. Smaller: more messages when one of
 many shards ends.
 """
 
@@ -134,7 +134,7 @@ class LiveTask:
         return (wall_ms - since) / 1000 if wall_ms >= since else None
 
     def late(self, wall_ms: int) -> float | None:
-        """For how many seconds the run that is due should have been over. None: it is not late."""
+        """Seconds since the due run should have ended. None if it is not late."""
         due_ms = self.run.request.at_ms if self.run else min(self.due, default=None)
         if due_ms is None or self.desired.paused:
             return None
@@ -194,7 +194,7 @@ class LiveTask:
         return not all(map(self._recorded, self.over))
 
     def ended_in_bulk(self, run: str) -> bool:
-        """Such a run is over, even if the fact of another steward still says that it is running."""
+        """Whether the run has a packed outcome. If so it has ended, even if another steward's fact says "running"."""
         return run == FIRST_RUN and self.id.place in self.entry.done
 
     def _recorded(self, run: str) -> bool:
@@ -235,8 +235,9 @@ class LiveTask:
     def awaits_wish(self, request: Request) -> bool:
         """Whether a run that was begun elsewhere waits until this node hears of the user's wish for it.
 
-        The two have different authors, so they arrive in any order. Later runs wait too. If the wish was lost with its
-        disks, then the user must cancel the run. A scheduled task takes the run over at once, to keep its schedule.
+        The run and the wish have different authors, so they arrive in any order. Later runs wait too. If the disks that
+        held the wish were lost, the user must cancel the run. A scheduled task takes the run over at once, to keep its
+        schedule.
         """
         if request.kind != "schedule" or self.scheduled or (revision := revision_of(request.run)) is None:
             return False
@@ -318,13 +319,13 @@ class LiveTask:
         return retries[0] if retries else None
 
     def _last_scheduled_ms(self, wall_ms: int) -> int:
-        """The latest instant that has a run, or the time from which the schedule counts. What was noted for a time to
-        come, under a clock that was ahead, does not count yet.
+        """The latest instant that has a run, or the time from which the schedule counts. Future times, recorded by a
+        clock that was ahead, do not count yet.
         """
         resubmits = (request.at_ms for request in self.desired.requests if request.kind == "run")
         since = (self.entry.created_ms, self.desired.rescheduled_ms, *resubmits)
         delay, asked = self.delay_ms, {request.at_ms for request in self.desired.requests}
-        # What a user does between an instant and its delayed start must not take the place of that run.
+        # A user's action between an instant and its delayed start must not take the place of that run.
         valid = [ms - delay for ms in since if 0 < ms <= wall_ms + SKEW_MS]
         valid += [ms - delay if ms in asked else ms for ms in self._run_instants() if ms <= wall_ms]
         if 0 < self.seen_ms <= wall_ms + SKEW_MS:
@@ -356,8 +357,8 @@ class LiveTask:
         self.due.extend(instants)
 
     def _instants(self, at: int, wall_ms: int) -> list[int]:
-        """The instants after `at`, the last one that has a run. Only `catch_up = "all"` needs them from the oldest on;
-        otherwise the latest few are enough, so the search begins shortly before now.
+        """The instants after `at`, which is the last instant with a run. Only `catch_up = "all"` needs them from the
+        oldest on; otherwise the latest few are enough, so the search begins shortly before now.
         """
         found: list[int] = []
         if self.effective.spec.catch_up != "all":
@@ -383,7 +384,7 @@ class LiveTask:
         return self.next_after(ms - delay) + delay
 
     def next_run_ms(self, wall_ms: int) -> int:
-        """The start for the next instant that has no run. A clock that was ahead may have run some too early."""
+        """The start time of the next instant without a run. A clock that was ahead may have run some too early."""
         taken = set(self._run_instants())
         at = self.next_after(wall_ms - self.delay_ms)
         while at in taken:

@@ -32,13 +32,13 @@ ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES
 TIMEOUT = 10.0
 """Seconds for one answer of the provider."""
 LEEWAY = 60.0
-"""Seconds by which the clock of the provider may differ."""
+"""Seconds of clock skew allowed for the provider."""
 AT_ONCE = 8
-"""Requests to the provider. Anybody can cause them, without a token."""
+"""Maximum concurrent requests to the provider. Anybody can trigger them without a token."""
 
 
 class Rule(Section):
-    """If the claim is `value`, or is a list with it, the person gets the role. No `tenant`: for the whole mesh."""
+    """Grants the role if the claim is `value` or a list that contains it. No `tenant` means the whole mesh."""
 
     claim: str
     value: str
@@ -88,7 +88,7 @@ PROVIDER: Setting[Provider | None] = Setting(
 
 
 class Oidc:
-    """`ca_file`: certificates that are trusted besides the usual ones."""
+    """`ca_file`: certificates to trust in addition to the default ones."""
 
     def __init__(self, settings: MeshSettings, ca_file: Path | None) -> None:
         self._settings, self._ca_file = settings, ca_file

@@ -1,4 +1,4 @@
-"""/v1/access-tokens: with what clients use the API."""
+"""/v1/access-tokens: the tokens that clients use to call the API."""
 
 from typing import Annotated
 
@@ -30,9 +30,9 @@ Life = Annotated[
 
 
 class AccessTokenBody(Section):
-    """`role`: what the token allows. `expires`: how long; absent: until it is revoked.
+    """`role`: what the token allows. `expires`: its lifetime; by default it is valid until revoked.
 
-    `tenant`: where it has its role; absent: in your own tenant, or in the whole mesh if you have none.
+    `tenant`: where the role applies; by default your own tenant, or the whole mesh if you have none.
     """
 
     name: Annotated[str, Meta(extra_json_schema={"pattern": f"^{NAME.pattern}$"})]
@@ -72,13 +72,13 @@ _NAMES = f"1 to 63 letters, digits or . _ @ -, but not {OWNER.name}"
 
 
 async def listing(request: web.Request) -> web.Response:
-    """Those that expired less than a week ago, and those that were revoked too."""
+    """Includes revoked tokens, and tokens that expired less than a week ago."""
     check_parameters(request)
     return json_answer(part(request, Tokens).all(own_tenant(request)))
 
 
 async def revoke(request: web.Request) -> web.Response:
-    """All live nodes refuse it within a second. Nodes that are cut off learn of it when they are back."""
+    """All live nodes refuse it within a second. Nodes that are cut off learn of it when they reconnect."""
     check_parameters(request)
     return json_answer(await part(request, Tokens).revoke(request.match_info["name"], own_tenant(request)))
 

@@ -1,4 +1,4 @@
-"""Who may use the API: access tokens with roles."""
+"""Controls access to the API with access tokens and roles."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from node.services.access.oidc import PROVIDER, Oidc
 from node.services.access.tokens import Tokens
 
 EVERY = 2.0
-"""Seconds between two checks for uses that other members should hear of."""
+"""Seconds between checks for token uses to report to other members."""
 
 log = get_logger(__name__)
 

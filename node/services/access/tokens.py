@@ -26,7 +26,7 @@ class Tokens:
         self._held, self._membership, self._quotas = held, membership, quotas
 
     def _records(self, tenant: str | None) -> list[AccessTokenRecord]:
-        """Those of a tenant; None: all."""
+        """The records of one tenant, or all records if `tenant` is None."""
         return [record for record in self._held.all(time.time()) if tenant in (None, record.tenant)]
 
     def require_room(self, tenant: str) -> None:
@@ -36,7 +36,7 @@ class Tokens:
             raise refuse(409, "too-many-tokens", f"{detail}: ask an admin of the mesh for another")
 
     def all(self, tenant: str | None = None) -> list[AccessToken]:
-        """Valid tokens first, each by name."""
+        """Valid tokens first, then sorted by name."""
         now = time.time()
         shown = [self._shown(record, now) for record in self._records(tenant)]
         return sorted(shown, key=lambda token: (token.state != "valid", token.name, token.created_at))
@@ -53,8 +53,8 @@ class Tokens:
     ) -> CreatedAccessToken:
         """Raises Refused 404 for an unknown tenant, and 409 if a valid token of the same tenant has this name.
 
-        `login`: the name is that of a person, who may be signed in several times.
-        `latest`: Unix seconds at which it expires at the latest; 0: no limit.
+        `login`: the name belongs to a person, who may be signed in several times.
+        `latest`: the latest allowed expiry in Unix seconds, or 0 for no limit.
         """
         if tenant == "default":
             remedy = "create another with `collect tenant create NAME`"
@@ -97,7 +97,7 @@ class Tokens:
         return CreatedAccessToken(**msgspec.structs.asdict(self._shown(record, now)), token=text)
 
     async def revoke(self, name: str, tenant: str | None = None) -> list[AccessToken]:
-        """`name`: a name or an id. Two tokens have one name if they were created while the mesh was cut.
+        """`name`: a name or an id. Two tokens can share a name if they were created during a network partition.
 
         Raises Refused 404, or 409 if several tenants use the name.
         """
@@ -107,7 +107,7 @@ class Tokens:
             for record in self._records(tenant)
             if name in (record.name, record.id) and record.good(now)
         ]
-        # A tenant must not hinder a revocation by giving its token the name or id of another.
+        # A tenant must not block a revocation by giving its token the name or id of another.
         found = (
             [one for one in found if one.id == name]
             or [one for one in found if one.tenant == tenant]

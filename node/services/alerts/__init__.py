@@ -1,4 +1,4 @@
-"""Alerts: finds what is wrong, groups it by cause, and tells each receiver once for the whole mesh.
+"""Alerts: finds problems, groups them by cause, and notifies each receiver once for the whole mesh.
 
     settings   receivers, rules and waiting times
     symptoms   what is wrong with one task; groups of symptoms with one cause
@@ -12,11 +12,12 @@
     delivery   webhook, Alertmanager, e-mail and Apprise
     routes     /v1/alerts and /v1/silences
 
-Symptoms are read from the ledgers again and again, and are not events. So a node that dies loses none. Only the
+Symptoms are not events: every scan reads them from the ledgers, so none are lost when a node dies. Only the
 alerts of plugins are kept in memory.
 
 The steward tells all members "sending" before a message and "sent" after it. A successor that finds only "sending"
-sends the message again, marked as a possible repeat. In a cut, each side has a steward, and both may send.
+sends the message again, marked as a possible repeat. During a network partition, each side has a steward, and both may
+send.
 
 One member stewards all alerts, instead of one steward for each group: a round then costs one call to each node.
 """

@@ -1,7 +1,7 @@
-"""Brings one message to one receiver.
+"""Delivers one message to one receiver.
 
-Only admins of the mesh set receivers. So they may lie in private networks, which tasks reach only with `[network]
-allow`. The other keys of `[network]` hold, except for Apprise.
+Only mesh admins configure receivers, so receivers may be in private networks, which tasks can reach only with
+`[network] allow`. The other `[network]` keys still apply, except to Apprise.
 """
 
 import asyncio
@@ -38,11 +38,11 @@ APPRISE = (
     "import apprise, json, sys; url, message = json.load(sys.stdin); "
     "sys.exit(not apprise.Apprise(url).notify(**message))"
 )
-"""It runs in a process of its own, because it takes 37 MB. Other users could read the URL on a command line."""
+"""Apprise runs in its own process because it takes 37 MB. The URL goes via stdin, where other users cannot see it."""
 
 
 class Undelivered(Exception):
-    """The text names no secret. `uncertain`: the message may have arrived."""
+    """The text contains no secrets. `uncertain`: the message may have arrived."""
 
     def __init__(self, reason: str, *, uncertain: bool = False) -> None:
         super().__init__(reason[:300])

@@ -16,17 +16,17 @@ from node.services.alerts.settings import Receiver
 from node.services.alerts.symptoms import id_of, merged
 
 CAUSES = 10
-"""Alerts for one tenant and rule. Further causes share one alert."""
+"""Maximum alerts per tenant and rule. Further causes share one alert."""
 OTHERS = "other causes"
 REFRESH = 300.0
-"""Seconds after which the examples of an alert are renewed, and an Alertmanager hears of it again."""
+"""Seconds after which the examples of an alert are refreshed, and it is resent to an Alertmanager."""
 LONGEST_DELAY = 300.0
 FALL_BACK_AFTER = 3
 """Failed attempts."""
 
 
 def limited(groups: Iterable[AlertGroup], known: Collection[str]) -> dict[str, AlertGroup]:
-    """The groups with at most `CAUSES` causes for a tenant and rule. Those that are `known` keep their place."""
+    """Limit the groups to `CAUSES` causes per tenant and rule. Groups in `known` keep their place."""
     places: Counter[tuple[str | None, str]] = Counter()
     found = []
     for group in sorted(groups, key=lambda group: (group.id not in known, -group.count, group.id)):
@@ -46,7 +46,7 @@ def shrinks(alert: Alert, group: AlertGroup | None) -> bool:
 
 
 def present(alert: Alert | None, group: AlertGroup, *, now: datetime, wait: float) -> Alert:
-    """The alert while its cause is there."""
+    """The alert while its cause persists."""
     since = now if alert is None or alert.state == "resolved" else alert.since
     fires = (alert and alert.state == "firing") or (now - since).total_seconds() >= wait
     after = Alert(**asdict(group), state="firing" if fires else "pending", since=since, updated_at=now)
@@ -56,7 +56,7 @@ def present(alert: Alert | None, group: AlertGroup, *, now: datetime, wait: floa
 
 
 def absent(alert: Alert, *, now: datetime, settled: bool) -> Alert | None:
-    """The alert while no node sees its cause. `settled`: that has been so for long enough."""
+    """The alert while no node sees its cause. `settled`: the cause has been gone long enough."""
     if alert.state == "pending":
         return None
     over = settled if alert.ends_at is None else now >= alert.ends_at

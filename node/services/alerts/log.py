@@ -14,7 +14,7 @@ MAX_NUMBER = 1 << 53
 
 
 class AlertEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """`revision`: Unix milliseconds, and larger than that of the copy that it replaces. `value`: empty if removed."""
+    """`revision`: Unix milliseconds, always larger than in the copy it replaces. `value`: empty if removed."""
 
     kind: str
     name: str

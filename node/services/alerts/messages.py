@@ -48,7 +48,7 @@ class Message(NamedTuple):
         return "\n\n".join(filter(None, (self._summary, self._examples, since, self._link)))
 
     def webhook(self) -> dict[str, Any]:
-        """Version 4 of what an Alertmanager sends. The group is one alert there, however many tasks it has."""
+        """Alertmanager's webhook payload, version 4. The group appears as one alert, however many tasks it has."""
         alert, one = self.alert, self._alert(NO_END)
         return {
             "version": "4",
@@ -64,7 +64,7 @@ class Message(NamedTuple):
         }
 
     def alertmanager(self, now: datetime) -> list[dict[str, Any]]:
-        """For POST /api/v2/alerts. An alert ends there unless it is sent again."""
+        """For POST /api/v2/alerts. Alertmanager expires an alert unless it is sent again."""
         return [self._alert(now + timedelta(seconds=4 * REFRESH))]
 
     def _alert(self, open_end: datetime | str) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from sharding.ids import parse
 LASTS = 3600.0
 """Seconds for which an alert fires after the last call."""
 MOST = 1000
-"""Symptoms of one tenant on one node. The oldest makes room."""
+"""Maximum symptoms per tenant on one node. The oldest is dropped first."""
 
 
 class RaisedAlerts:
@@ -27,7 +27,7 @@ class RaisedAlerts:
         """Tenant -> (task, cause) -> when it was raised, and the symptom."""
 
     async def raise_alert(self, arguments: dict[str, Any]) -> None:
-        """For a plugin on this node. A trial is no task, and raises no alert."""
+        """Called by a plugin on this node. A trial is not a task, so it raises no alert."""
         if (task := parse(arguments["task"])) is None:
             return
         arguments["text"] = arguments["text"][:LONGEST]

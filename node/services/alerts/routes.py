@@ -1,4 +1,4 @@
-"""/v1/alerts: what is wrong. /v1/silences: what nobody wants to hear of for a while."""
+"""/v1/alerts: current problems. /v1/silences: mute alerts for a while."""
 
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -26,7 +26,7 @@ from node.services.alerts.symptoms import id_of
 
 MANUAL = "manual"
 MOST = 200
-"""Silences, and manual alerts, of one tenant. Every member holds all of them."""
+"""Maximum silences per tenant, and maximum manual alerts per tenant. Every member holds all of them."""
 
 
 async def list_alerts(request: web.Request) -> web.Response:
@@ -37,7 +37,7 @@ async def list_alerts(request: web.Request) -> web.Response:
 
 
 async def send(request: web.Request) -> web.Response:
-    """While an alert with the same text fires, only its end and severity change."""
+    """If an alert with the same text is already firing, only its end and severity change."""
     check_parameters(request)
     body, _ = await read_table(request, NewAlert)
     store, tenant, now = part(request, AlertStore), own_tenant(request) or body.tenant, datetime.now(UTC)
@@ -63,7 +63,7 @@ async def send(request: web.Request) -> web.Response:
 
 
 async def acknowledge(request: web.Request) -> web.Response:
-    """It holds for a week at most. Receivers still hear when the alert is resolved."""
+    """An acknowledgement lasts at most a week. Receivers are still notified when the alert is resolved."""
     check_parameters(request)
     await read_table(request, Nothing)
     store, alert = part(request, AlertStore), _alert(request, request.match_info["alert"])

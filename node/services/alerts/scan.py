@@ -24,13 +24,13 @@ from state.ledger import Ledger
 SHARE = 0.02
 """Scans take at most this share of the time. With very many tasks, alerts come later."""
 TURN = 0.005
-"""Seconds after which other work has a turn."""
+"""Seconds after which a scan yields to other work."""
 NEWS_FOR_MS = 86_400_000
 """How long a task without a schedule stays in its alert after it has ended."""
 
 
 class Scan:
-    """`groups`: of the last scan; None before the first."""
+    """`groups`: the result of the last scan; None before the first."""
 
     def __init__(self, host: Host) -> None:
         self._host, self._core = host, host.core
@@ -101,7 +101,7 @@ class Scan:
         yield found
 
     def _readers(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[TaskReader | None]:
-        """A reader for each task that has ended lately and has a name or a failed run. None for other tasks."""
+        """A reader for each task that ended recently and has a name or a failed run. None for other tasks."""
         since = wall_ms() - NEWS_FOR_MS
         for batch, holder in self._batches(ledger, since):
             entry = holder.batches[batch]
@@ -122,7 +122,7 @@ class Scan:
             row.batch for row in rows if row.ended_ms > since_ms and (row.name or "failed" in row.states)
         ]
         for batch in {*ledger.batches, *archived}:
-            with contextlib.suppress(Refused):  # a damaged row; `collect verify` tells of it
+            with contextlib.suppress(Refused):  # a damaged row; `collect verify` reports it
                 holder = compactor.read(ledger.slot, batch) or ledger
                 if batch in holder.batches:
                     yield batch, holder

@@ -65,7 +65,7 @@ class Alerts(Service):
             await asyncio.gather(*self._steward.sending.values(), return_exceptions=True)
 
     async def _repeat(self, step: Callable[[], Awaitable[float | None]]) -> None:
-        """`step` may return the least pause before the next. A new `alerts.wait` ends the pause."""
+        """`step` may return the minimum pause before its next call. A new `alerts.wait` ends the pause."""
         changed, least = asyncio.Event(), 0.0
         self.host.settings.listen(WAIT.key, changed.set)
         while True:

@@ -1,4 +1,4 @@
-"""Who gets alerts, your own rules, and how long alerts wait. All are settings of the mesh."""
+"""Alert receivers, custom rules and waiting times. All are mesh settings."""
 
 from collections.abc import Callable
 from typing import Annotated, Literal
@@ -17,7 +17,7 @@ Mailbox = Annotated[str, msgspec.Meta(pattern=r"^[!-~]+@[!-~]+$(?!\n)")]
 
 
 class Receiver(Section, kw_only=True):
-    """`password`: without a `user`, a bearer token. `severity`: the least that it gets."""
+    """`password`: sent as a bearer token if there is no `user`. `severity`: the lowest severity it receives."""
 
     kind: Literal["webhook", "alertmanager", "email", "apprise", "heartbeat"] = "webhook"
     url: str | SecretName
@@ -80,7 +80,9 @@ class Rule(Section, kw_only=True):
         if (self.above is None) == (self.below is None):
             raise ValueError("a rule needs one bound; give either above or below")
         if self.metric not in READERS and isinstance(self._bound, str):
-            raise ValueError(f"{self._bound!r} is no bound for {self.metric}; give a number without quotes")
+            raise ValueError(
+                f"{self._bound!r} is not a bound for {self.metric}; give a number without quotes"
+            )
         self.excess(0)
 
     @property
@@ -102,10 +104,10 @@ RECEIVERS: Setting[Receiver | None] = Setting(
     "alerts.receivers.*", Receiver, None, "Where alerts are sent.", check=Receiver.check, private=True
 )
 RULES: Setting[Rule | None] = Setting(
-    "alerts.rules.*", Rule, None, "A bound for a figure of scheduled tasks or of nodes.", check=Rule.check
+    "alerts.rules.*", Rule, None, "A threshold on a metric of scheduled tasks or nodes.", check=Rule.check
 )
 WAIT = Setting("alerts.wait", Seconds, 30.0, "How long a new alert waits for more tasks with its cause.")
-INTERVAL = Setting("alerts.interval", Seconds, 300.0, "The least time until a message tells of more tasks.")
+INTERVAL = Setting("alerts.interval", Seconds, 300.0, "The minimum time before a message about more tasks.")
 REPEAT = Setting(
     "alerts.repeat", Seconds, 14_400.0, "How often an open alert is sent again; 0 for once a week."
 )
@@ -113,6 +115,6 @@ RESOLVE_AFTER = Setting(
     "alerts.resolve_after", Seconds, 60.0, "How long the cause must be gone before an alert is resolved."
 )
 LINK = Setting(
-    "alerts.link", str, "", "The address of the web page in messages; by default that of the sender."
+    "alerts.link", str, "", "The web page that messages link to; by default the sending node's page."
 )
 SETTINGS = (RECEIVERS, RULES, WAIT, INTERVAL, REPEAT, RESOLVE_AFTER, LINK)

@@ -38,7 +38,7 @@ log = get_logger(__name__)
 
 HEARTBEAT = 60.0
 SETTLE = 3
-"""Rounds that a new steward lets pass. Meanwhile it learns what its predecessor has sent."""
+"""Rounds that a new steward waits while it learns what its predecessor has sent."""
 
 
 class AlertSteward:
@@ -54,7 +54,7 @@ class AlertSteward:
         """By receiver, so that a slow receiver delays no other."""
 
     def elected(self) -> NodeId:
-        """The live member that has most of the receivers' secrets, and then the lowest id."""
+        """The live member that has the most of the receivers' secrets. The lowest id breaks ties."""
         core = self._host.core
         needed = {name for receiver in self._settings.all(RECEIVERS).values() for name in receiver.secrets}
 

@@ -23,7 +23,7 @@ ORDER = ("firing", "pending", "resolved")
 
 
 class Acknowledgement(msgspec.Struct):
-    """`since`: that of the alert. When the alert comes back, it is not acknowledged."""
+    """`since`: the alert's `since`. If the alert fires again later, the acknowledgement no longer applies."""
 
     since: datetime
     by: str
@@ -48,7 +48,7 @@ class Table(Generic[T]):
         return {name: value for name in names if (value := self.get(name)) is not None}
 
     async def put(self, values: Mapping[str, T | None], *, longer: float = 0) -> None:
-        """None removes an entry. `longer`: further seconds to keep them. Raises Refused as `keep` does."""
+        """None removes an entry. `longer`: extra seconds to keep the entries. Raises Refused as `keep` does."""
         now, log = time.time(), self._host.shared(AlertLog)
         entries = [
             AlertEntry(
@@ -87,7 +87,7 @@ class AlertStore:
         return [silence for silence in self.silences.all().values() if silence.ends_at > datetime.now(UTC)]
 
     def statuses(self) -> list[AlertStatus]:
-        """Firing alerts first, and of those the critical and the newest."""
+        """Firing alerts first; within a state, critical first, then newest first."""
         silences = self.silences_in_force()
         found = [self.status(alert, silences) for alert in self.alerts.all().values()]
         return sorted(found, key=lambda one: (ORDER.index(one.state), one.severity, -one.since.timestamp()))

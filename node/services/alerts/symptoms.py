@@ -17,9 +17,9 @@ from node.spec.units import duration_text
 
 EXAMPLES = 10
 LONGEST = 400
-"""Characters of a cause or an example."""
+"""Maximum characters in a cause or an example."""
 SHARE_OF = 20
-"""Runs that `failed_share` is about."""
+"""The number of recent runs that `failed_share` covers."""
 
 
 class Symptom(NamedTuple):

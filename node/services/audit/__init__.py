@@ -1,8 +1,8 @@
-"""The audit log: each node records the requests that it answered, and any node shows those of all.
+"""The audit log: each node records the requests that it answered, and any node can show all the logs.
 
 routes.py    /v1/audit
 journal.py   turns requests into entries
-changes.py   tells what a request changed, without credentials
+changes.py   describes what a request changed, without credentials
 chain.py     the files, in which each entry has the hash of the one before
 heads.py     the last entry of each day, which all members remember
 logs.py      asks all live nodes for their entries

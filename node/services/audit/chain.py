@@ -1,7 +1,7 @@
 """The audit log of one node: a chain of entries, each with the hash of the one before it.
 
 The entries are lines of JSON in the folder `audit` of the data directory. A file is named after the number of its first
-entry. A changed or removed entry breaks the chain behind it. A chain that was rewritten from there contradicts
+entry. A changed or removed entry breaks the chain from that point on. A chain that was rewritten from there contradicts
 the heads that other members remember (`node.services.audit.heads`).
 
 The entries of a tenant can be deleted early. Such a line begins with the digest of its content, and the chain hashes
@@ -24,14 +24,14 @@ from state.storage.durable import replace_file
 
 LARGEST_FILE = 16 << 20
 LARGEST_LOG = 1 << 30
-"""Bytes. The oldest files go earlier if the log is larger."""
+"""Bytes. If the log grows larger, the oldest files are removed early."""
 EXPIRE = "expire_audit"
 """The operation of the entry that records a deletion."""
 _BEGINNING = re.compile(rb'\{"previous":"[0-9a-f]*","digest":"([0-9a-f]+)"')
 
 
 class Link(msgspec.Struct):
-    """What ties an entry to the one before it. `previous`: its hash, "" in the first entry."""
+    """Ties an entry to the one before it. `previous`: that entry's hash, or "" in the first entry."""
 
     previous: str
 
@@ -42,7 +42,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 class Changed(Exception):
-    """The log is not as it was written. The text says where."""
+    """The log was altered after it was written. The text says where."""
 
 
 class Chain:
@@ -59,7 +59,7 @@ class Chain:
             self.hash = _hash(lines[-1]) if lines else self._last_hash(files[:-1])
 
     def append(self, entries: Sequence[AuditEntry]) -> None:
-        """Durable on return. Raises OSError, and then has written nothing."""
+        """Durable on return. If it raises OSError, nothing was written."""
         number, last, lines = self.number, self.hash, []
         for entry in entries:
             content = b"," + _encode(entry)[1:]
@@ -166,19 +166,19 @@ def _write(path: Path, data: bytes) -> None:
 
 
 def _lines(path: Path) -> list[bytes]:
-    """Without the last one if it is not complete."""
+    """The lines of the file, without an incomplete last line."""
     return path.read_bytes().split(b"\n")[:-1]
 
 
 def _cut_torn(path: Path) -> None:
-    """Remove a line that a crash has cut."""
+    """Remove a last line that a crash left incomplete."""
     data = path.read_bytes()
     if not data.endswith(b"\n"):
         os.truncate(path, data.rfind(b"\n") + 1)
 
 
 def _replace_first(path: Path, lines: list[bytes]) -> None:
-    """The file keeps its further lines and its age."""
+    """Replace the first lines of the file. Its remaining lines and modification time are kept."""
     if path.exists():
         state = path.stat()
         replace_file(path, b"\n".join([*lines, *_lines(path)[len(lines) :], b""]))
@@ -198,7 +198,7 @@ def _read(line: bytes) -> AuditEntry | None:
 
 
 def _stub(line: bytes) -> bytes:
-    """What stays of a line when its entry is deleted: all of it, unless it has the right digest."""
+    """The stub that remains when an entry is deleted. A line without a correct digest is returned whole."""
     found = _BEGINNING.match(line)
     return found[0] + b"}" if found and found[1].decode() == _digest(line[found.end() :]) else line
 

@@ -11,11 +11,11 @@ from node.spec.credentials import is_credential
 from node.spec.problems import MASK, escape
 
 MOST = 20
-"""Changed values in one entry. A page of 1000 entries must fit into one message between nodes."""
+"""Maximum changed values in one entry. A page of 1000 entries must fit into one message between nodes."""
 LONGEST = 120
-"""Characters of a value or a pointer."""
+"""Maximum characters in a value or a pointer."""
 _IN_URL = re.compile(r"(?<=://)[^/]*(?=@)|(?<=\?).*", re.DOTALL)
-"""The user with the password, and the query."""
+"""Matches the user, password and query of a URL."""
 
 
 def changes(before: Any, after: Any) -> dict[str, tuple[Any, Any]]:

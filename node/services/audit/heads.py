@@ -1,6 +1,6 @@
 """How far the audit log of each node reached on each day, known to all members.
 
-So a node finds a change in its log even if somebody has made all later hashes anew.
+This lets a node detect a change to its log even if somebody recomputed all later hashes.
 """
 
 import msgspec

@@ -1,7 +1,7 @@
 """Records who did what through the API of this node.
 
-Requests that only read are not recorded. Nobody without a token can fill the disk: of the refused logins, a few each
-minute are recorded, and the others counted.
+Requests that only read are not recorded. Only a few refused logins per minute are recorded and the rest are
+counted, so nobody without a token can fill the disk.
 """
 
 import asyncio
@@ -22,17 +22,17 @@ from node.services.audit.changes import changes
 REFUSED = (401, 403)
 READS = frozenset({"GET", "HEAD", "OPTIONS"})
 LOGINS = 20
-"""Refused logins that are recorded each minute."""
+"""Maximum refused logins recorded per minute."""
 MOST = 100_000
-"""Entries that wait for the disk."""
+"""Maximum entries waiting to be written."""
 LONGEST = 500
-"""Characters of what an operation is about."""
+"""Maximum characters in the `on` field of an entry."""
 
 log = get_logger(__name__)
 
 
 class Filter(msgspec.Struct, kw_only=True):
-    """Which entries are wanted. `who`, `operation`, `tenant`: exactly. `on`: a part. `since`, `until`: instants."""
+    """Selects entries. `who`, `operation`, `tenant`: exact match. `on`: substring. `since`, `until`: timestamps."""
 
     who: str | None = None
     operation: str | None = None
@@ -55,7 +55,7 @@ class Filter(msgspec.Struct, kw_only=True):
 
 
 class Journal:
-    """`chain`: where the entries go. `waiting`: set while some are not on the disk."""
+    """`chain`: where the entries go. `waiting`: set while some entries are not yet on disk."""
 
     def __init__(self, chain: Chain) -> None:
         self.chain = chain
@@ -88,7 +88,7 @@ class Journal:
         self.waiting.set()
 
     def _count_login(self) -> tuple[int, bool]:
-        """How many were skipped in the minute before, and whether to record this one."""
+        """The number of logins skipped in the previous minute, and whether to record this one."""
         skipped, minute = 0, int(boottime() // 60)
         if minute != self._minute:
             skipped = max(0, self._logins - LOGINS)
@@ -97,8 +97,8 @@ class Journal:
         return skipped, self._logins <= LOGINS
 
     async def write(self) -> None:
-        """Put what waits on the disk. It goes on waiting if the disk refuses."""
-        await asyncio.shield(self._write())  # a thread cannot be cancelled, and must not meet another
+        """Write the waiting entries to disk. If that fails, they stay queued."""
+        await asyncio.shield(self._write())  # a thread cannot be cancelled, and two must not overlap
 
     async def _write(self) -> None:
         async with self._using:
@@ -114,7 +114,7 @@ class Journal:
                 log.error("the audit log cannot be written", error=error.strerror, waiting=len(entries))
 
     async def last(self, wanted: Filter) -> list[AuditEntry]:
-        """The newest entries that match, the oldest first."""
+        """The newest matching entries, oldest first."""
         await self.write()
         async with self._using:
             return await asyncio.to_thread(self._last, wanted)

@@ -14,7 +14,7 @@ from node.service import Host
 from node.services.audit.journal import Filter
 
 READ_WITHIN, VERIFY_WITHIN = 10.0, 60.0
-"""Seconds that a node has for its answer."""
+"""Seconds that a node has to answer."""
 
 
 class AuditLogs:

@@ -46,7 +46,7 @@ def _since(text: str | None) -> str:
 
 def _until(text: str | None) -> str:
     if text is not None and not re.match(_INSTANT, text):
-        raise bad_parameter("until", "is no instant such as 2025-03-01T12:00:00.000Z", value=text[:64])
+        raise bad_parameter("until", "is not a timestamp such as 2025-03-01T12:00:00.000Z", value=text[:64])
     return text or ""
 
 
@@ -76,7 +76,7 @@ ROUTES = (
             Parameter("since", "How old the entries may be, such as 1d.", Annotated[str, Meta(pattern=_AGE)]),
             Parameter(
                 "until",
-                "No later entries. Give `at` of the first entry to page back.",
+                "Only entries up to this time. Pass the first entry's `at` to page back.",
                 Annotated[str, Meta(pattern=_INSTANT)],
             ),
             Parameter("tenant", "Only requests with the tokens of this tenant."),
@@ -89,7 +89,7 @@ ROUTES = (
         path="/v1/audit/check",
         handler=verify,
         name="check_audit",
-        about="Whether the audit logs of all live nodes are as they were written.",
+        about="Check that the audit logs of all live nodes are unaltered.",
         tag="access",
         role="admin",
         answers={200: list[AuditCheck]},

@@ -1,4 +1,4 @@
-"""Who did what: each node records the requests that it answered, and any node shows those of all."""
+"""Who did what: each node records the requests that it answered, and any node can show all the logs."""
 
 import asyncio
 import contextlib
@@ -19,9 +19,9 @@ from node.services.audit.journal import Filter, Journal
 from node.services.audit.logs import AuditLogs
 
 PAUSE = 0.2
-"""Seconds in which entries gather before they are written."""
+"""Seconds to collect entries before writing them."""
 SHARE_EVERY = 60.0
-"""Seconds between two heads that this node tells the others."""
+"""Seconds between announcements of this node's head to the other members."""
 
 log = get_logger(__name__)
 
@@ -67,7 +67,7 @@ class AuditService(Service):
             await self._share_head()
 
     async def _share_head(self) -> None:
-        """Tell all members of the last entry, so that nobody can make the log anew."""
+        """Send the last entry's hash to all members, so that nobody can rewrite the log unnoticed."""
         chain, heads = self._journal.chain, self.host.shared(AuditHeads)
         if chain.number == self._shared:
             return

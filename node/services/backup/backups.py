@@ -1,4 +1,4 @@
-"""When this node writes to the backup and tries it, and how the backups of all nodes are."""
+"""Decides when this node writes and tests its backup, and reports the backup status of all nodes."""
 
 import asyncio
 import base64
@@ -29,14 +29,14 @@ INTERVAL = 2.0
 """Seconds between two objects of a busy node. It leaves time to take over from a dead node within `MOST_LAG`."""
 MOST_LAG = 10.0
 DRILL_EVERY, DRILL_SOON = 7 * 86_400.0, 600.0
-"""Seconds until the next drill: after a passed one; after a failed one and after the start."""
+"""Seconds until the next drill: `DRILL_EVERY` after a pass, `DRILL_SOON` after a failure or at startup."""
 DRILL_TIMEOUT = 15.0
 LAST_WRITE = 3.0
-"""Seconds that a node which stops waits for the store."""
+"""Seconds that a stopping node waits for the store."""
 
 
 class Backups:
-    """`shipper`: None if this node has no backup. `drill`: the last one."""
+    """`shipper`: None if this node has no backup. `drill`: the last drill."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -58,7 +58,7 @@ class Backups:
 
     async def _keep_shipping(self, shipper: Shipper) -> None:
         while True:
-            if self._host.health.compared:  # until then it takes itself for the steward of all slots
+            if self._host.health.compared:  # until then the node assumes it stewards all slots
                 await self._ship(shipper)
             await asyncio.sleep(INTERVAL)
 
@@ -88,7 +88,7 @@ class Backups:
                 await self._drill({})
 
     def warnings(self) -> Iterator[str]:
-        """They have no figures that change, because the text identifies a warning."""
+        """Warnings contain no changing numbers, because a warning is identified by its text."""
         name, more = self._host.config.node.name, "`collect backup status` says why"
         if self.shipper is not None and self.shipper.lag > MOST_LAG:
             yield f"the backup of node {name} is more than {MOST_LAG:g} s behind; {more}"
@@ -132,7 +132,7 @@ class Backups:
         return sorted(await asyncio.gather(*map(ask, ownership.live())), key=lambda status: status.node)
 
     async def restore(self, records: Mapping[str, str]) -> list[str]:
-        """Merge records into the commons, as those of a node that was away. Returns the kinds that have changed."""
+        """Merge records into the commons as if they came from a returning node. Returns the kinds that changed."""
         try:
             kinds = await keep(self._host.membership, partial(self._merge, records))
         except (BadRoster, ValueError) as error:

@@ -1,4 +1,4 @@
-"""/v1/backup: how far the backup of each node is, and whether it can be read."""
+"""/v1/backup: how up to date the backup of each node is, and whether it can be read."""
 
 from aiohttp import web
 
@@ -21,7 +21,7 @@ async def drill(request: web.Request) -> web.Response:
 
 
 async def restore(request: web.Request) -> web.Response:
-    """Answers the kinds of records that have changed."""
+    """Returns the kinds of records that changed."""
     check_parameters(request)
     body, _ = await read_table(request, SharedRecords)
     return json_answer(await part(request, Backups).restore(body.records))

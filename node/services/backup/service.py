@@ -1,4 +1,4 @@
-"""A continuous backup of the tasks, in a folder or a bucket. `node.backup` has its theory."""
+"""A continuous backup of the tasks, in a folder or a bucket. `node.backup` explains the design."""
 
 from collections.abc import Iterable
 
@@ -28,7 +28,7 @@ class Backup(Service):
             return ()
         failed = int(drill is not None and bool(drill.problems))
         return (
-            Metric("collect_backup_lag_seconds", "gauge", "The backup has all older changes.", shipper.lag),
+            Metric("collect_backup_lag_seconds", "gauge", "How far the backup is behind.", shipper.lag),
             Metric("collect_backup_bytes_total", "counter", "Bytes written to the backup.", shipper.written),
             Metric("collect_backup_drill_failed", "gauge", "1 if the last drill has failed.", failed),
         )

@@ -26,15 +26,15 @@ from state.snapshot import Kept
 from state.storage.archive import Rotten
 
 HEARTBEAT = 300.0
-"""Seconds after which an idle node writes an empty object. That shows a broken store before it is needed."""
+"""Seconds after which an idle node writes an empty object. This reveals a broken store before it is needed."""
 OBJECT_BYTES = 4 << 20
-"""No further slot is copied into an object of this size."""
+"""Once an object reaches this size, no more slots are copied into it."""
 MOST_WAITING = 32 << 20
-"""Bytes of changes that wait while the store refuses. Beyond that they are dropped, and all slots are copied again."""
+"""Maximum bytes of changes queued while the store fails. Beyond that they are dropped and all slots are recopied."""
 
 
 class Series:
-    """`copied`: the slots of which it has everything. `objects`: slot -> the numbers of the objects with its facts.
+    """`copied`: the slots that the series holds in full. `objects`: slot -> the numbers of the objects with its facts.
 
     `keys`: each object is also encrypted to these, for drills. They exist only in the memory of this process.
     """
@@ -66,7 +66,7 @@ class Shipper:
         host.driver.compactor.on_restore.append(lambda slot, row: self._note(slot, row.data))
 
     def _begin(self, safe: set[int]) -> None:
-        """Start a series. `safe`: the slots of which the last series has everything."""
+        """Start a series. `safe`: the slots that the last series holds in full."""
         self._series, self._safe = Series(self._host.mesh_id, self._host.config.node.name, wall_ms()), safe
 
     @cached_property
@@ -75,7 +75,7 @@ class Shipper:
 
     @property
     def lag(self) -> float:
-        """The backup has every change that is older than so many seconds."""
+        """Seconds. The backup has every change older than this."""
         return boottime() - self._complete_at
 
     @property
@@ -148,7 +148,7 @@ class Shipper:
         return mine - series.copied
 
     def _cut(self) -> None:
-        """Make the next object of what waits."""
+        """Build the next object from the waiting entries."""
         series, shared = self._series, self._changed_commons()
         if not (self._waiting or shared) and series.length and boottime() < self._sent_at + HEARTBEAT:
             return
@@ -187,7 +187,7 @@ class Shipper:
         return len(data)
 
     def _expire(self) -> None:
-        """The last days always stay, so a clock that jumps ahead does not delete the whole backup."""
+        """Delete old days. The latest days are always kept, so a clock that jumps ahead cannot wipe the backup."""
         mesh, days = self._host.mesh_id, int(self._config.keep // 86_400) + 1
         for day in days_of(self._store, mesh)[:-days]:
             self._store.expire(f"{mesh}/{day}")

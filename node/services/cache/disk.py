@@ -10,7 +10,7 @@ from pathlib import Path
 from node.execution.cache import LARGEST
 
 RESERVE = 1 << 30
-"""Bytes of the disk that ordinary entries leave to the log of tasks."""
+"""Bytes of disk space that ordinary entries leave free for the task log."""
 _DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 _USED = (
     "SELECT (page_count - freelist_count) * page_size "

@@ -1,8 +1,8 @@
 """Names and encrypts the entries of the cache.
 
 A sealed value is: the time at which it expires (8 bytes), a nonce (12 bytes), the value in AES-GCM. The tag also covers
-the time, so a value cannot be prolonged. The cipher depends on the entry's key, which is stored nowhere. So even with
-the key of the mesh, the thief of a disk cannot read a token without knowing its credentials.
+the time, so the expiry cannot be extended. The cipher depends on the entry's key, which is stored nowhere. So even with
+the mesh key, someone who steals a disk cannot read a token without knowing its credentials.
 """
 
 import hashlib
@@ -47,7 +47,7 @@ class Entry:
         return time + nonce + AESGCM(self._aes_key).encrypt(nonce, value, time)
 
     def open(self, sealed: bytes, now: float) -> bytes | None:
-        """The value. None: it has expired, or it is damaged or forged."""
+        """The value, or None if it is expired, damaged or forged."""
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 

@@ -5,7 +5,7 @@ from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 
 FRESH = 60.0
-"""Seconds for which an entry is used. For so long this node may miss that another node has replaced it."""
+"""Seconds for which an entry is used. During that time this node may miss an update from another node."""
 OVERHEAD = 300
 """Bytes that Python needs for an entry besides its value."""
 

@@ -1,7 +1,7 @@
 """The last level of the cache: the disks of the nodes of this region.
 
-An ordinary entry lies on one node, chosen by the hash of its name. A durable entry lies on the node that wrote it and
-on two others. It is sought on all nodes, so it is found whichever nodes have joined since.
+An ordinary entry is stored on one node, chosen by the hash of its name. A durable entry is stored on the node that
+wrote it and on two others. A look-up can ask all nodes for it, so it is still found after new nodes join.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from sharding.placement import rank
 SIZE = 1 << 30
 """Bytes on each node for ordinary entries, and as many for durable ones."""
 PATIENCE = 5.0
-"""Seconds for the answer of another node."""
+"""Seconds to wait for another node to answer."""
 
 
 class MeshLevel:

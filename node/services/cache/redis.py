@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 PREFIX = "collect:"
 PATIENCE = 2.0
-"""Seconds for an answer."""
+"""Seconds to wait for an answer."""
 CHECK_EVERY = 5.0
 """Seconds. After a failure only these checks use Redis, so an outage makes no task wait."""
 
@@ -49,7 +49,7 @@ class RedisLevel:
         try:
             while True:
                 if self.failure:
-                    await self._close()  # the password may be a new one
+                    await self._close()  # the password may have changed
                 if await self._use(lambda redis: redis.set(f"{PREFIX}check", "", ex=60)):
                     self.failure = None
                 await asyncio.sleep(CHECK_EVERY)

@@ -17,7 +17,7 @@ from node.services.cache.mesh import MeshLevel
 from node.services.cache.redis import RedisLevel
 
 MEMORY = 16 << 20
-"""Bytes of the first level."""
+"""Size of the first level, in bytes."""
 
 
 class Question(msgspec.Struct):
@@ -78,7 +78,7 @@ class CacheService(Service):
             raise refuse(503, "cache", f"no node can store the {asked.kind}; check their disks")
 
     def _understand(self, arguments: dict[str, Any]) -> tuple[Question, Callable[[str], Entry]]:
-        """Durable entries never leave the mesh, and they must outlive a rotation of its key. So they do not use it."""
+        """Durable entries do not use the mesh key: they never leave the mesh, and must survive a key rotation."""
         try:
             asked = msgspec.convert(arguments, Question)
         except msgspec.ValidationError as error:

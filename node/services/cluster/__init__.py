@@ -4,7 +4,7 @@ routes.py        /v1/cluster, /v1/nodes, /v1/plugins and the probes
 overview.py      the status of this node and of all together
 tenant_view.py   the same as a tenant sees it
 health.py        one verdict on the mesh, with remedies
-warnings.py      sentences about members and copies
+warnings.py      warnings about members and copies
 metrics.py       the numbers for Prometheus
 nodes.py         pauses, resumes, drains and forgets a node
 """

@@ -20,11 +20,11 @@ SUMMARIES = {
     "failing": "some tasks cannot continue: {}",
 }
 FORGET_AFTER_MS = 60_000
-"""A concern that was not seen for so long is a new one when it comes back."""
+"""A concern that reappears after this long counts as new."""
 
 
 class HealthReport:
-    """Remembers since when each concern lasts."""
+    """Remembers when each concern began."""
 
     def __init__(self, host: Host) -> None:
         self._host, self._core = host, host.core
@@ -56,7 +56,7 @@ class HealthReport:
         return [warning for service in self._host.services for warning in service.warnings()]
 
     def shared(self, answers: Mapping[NodeId, Any]) -> list[Concern]:
-        """The concerns that every node sees by itself."""
+        """The concerns that every node can detect on its own."""
         return [*self._members(answers), *self._mesh(answers)]
 
     def _warnings(self, answers: Mapping[NodeId, Any]) -> Iterator[Concern]:

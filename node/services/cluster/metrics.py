@@ -1,4 +1,4 @@
-"""What Prometheus is told of this node, and of the mesh as this node sees it."""
+"""Prometheus metrics for this node, and for the mesh as this node sees it."""
 
 import contextlib
 import shutil
@@ -35,7 +35,7 @@ def _gauges(host: Host) -> dict[str, tuple[str, float]]:
         "collect_ready": ("1 if the node takes work, 0 if not.", ready),
         "collect_jobs_running": ("Jobs that run on the node.", core.executor.running),
         "collect_job_places_free": ("Long jobs that the node would take now.", core.executor.credit().long),
-        "collect_event_loop_lag_seconds": ("How late the event loop was lately.", host.health.loop_lag),
+        "collect_event_loop_lag_seconds": ("Recent delay of the event loop.", host.health.loop_lag),
         "collect_replication_lag_seconds": (
             "Time until another replica has confirmed a write, 99th percentile.",
             core.replicator.ack_latency.p99(),

@@ -26,7 +26,7 @@ from state.storage.durable import replace_file
 log = get_logger(__name__)
 
 DRAIN_FILE = "drain"
-ALONE = "no other live node keeps anything; start another one, or take back the drain of one"
+ALONE = "no other live node stores data; start another node, or cancel another node's drain"
 
 
 class Drain:
@@ -36,7 +36,7 @@ class Drain:
         self._done = False
         if self.wanted:
             log.warning(
-                "this node is being drained since an earlier start; `collect drain NODE --cancel` ends that"
+                "this node is still draining from before its restart; `collect drain NODE --cancel` stops that"
             )
             self._apply(wanted=True)
 
@@ -45,8 +45,9 @@ class Drain:
         return self._path.exists()
 
     def order(self, *, wanted: bool) -> None:
-        """Begin or end the drain. It is durable first. Raises Refused: 409 if no other node is there, 507 if the disk
-        refuses.
+        """Start or cancel the drain. The order is saved to disk first.
+
+        Raises Refused: 409 if no other node can take over, 507 if the write fails.
         """
         if wanted == self.wanted:
             return
@@ -64,7 +65,7 @@ class Drain:
                 f"the order cannot be written to the node's disk ({error.strerror}); nothing was changed. Free some "
                 "space there, or stop the node and let others take over with `collect drain NODE --forget`",
             ) from None
-        log.info("this node is drained" if wanted else "the drain of this node is taken back")
+        log.info("this node is drained" if wanted else "the drain of this node was cancelled")
         self._apply(wanted=wanted)
 
     def _apply(self, *, wanted: bool) -> None:
@@ -73,12 +74,12 @@ class Drain:
         self._done = False
 
     def _alone(self) -> bool:
-        """Whether no other live node takes slots."""
+        """Whether this is the only live node that could take slots."""
         members = self._core.ownership.members
         return not any(members[node].meta.weight for node in self._core.ownership.live() - {self._core.me})
 
     def progress(self) -> dict[str, Any] | None:
-        """As `node.schema.Drain`; None if this node is not drained."""
+        """As `node.schema.Drain`; None if this node is not draining."""
         if not self._core.copies.draining:
             return None
         core, unsafe = self._core, self._core.copies.unsafe()
@@ -105,13 +106,13 @@ class Drain:
         return sorted(members[node].meta.name for node in owners if node not in live)
 
     def note(self) -> None:
-        """Log once when everything is elsewhere."""
+        """Log once when everything has moved to other nodes."""
         progress = self.progress()
         done = progress is not None and bool(progress["done"])
         if done != self._done:
             self._done = done
             log.info(
-                "drained: everything is elsewhere, this node may be stopped" if done else "drained no more"
+                "drained: everything is elsewhere, this node may be stopped" if done else "no longer drained"
             )
 
 
@@ -121,7 +122,7 @@ FORGET_WITHIN = 2.0
 
 
 class Nodes:
-    """`node`: an id, a unique beginning of an id, or a name."""
+    """`node`: an id, a unique id prefix, or a name."""
 
     def __init__(self, host: Host) -> None:
         self._host, self._core = host, host.core
@@ -130,13 +131,13 @@ class Nodes:
         self.overview = Overview(host, self._drain.progress)
 
     def check(self) -> None:
-        """Every few seconds: log what began or ended, and remember how it was."""
+        """Called every few seconds: log state changes, and record the history."""
         self._drain.note()
         self._copies.check()
         self.overview.record()
 
     def operations(self) -> dict[str, Operation]:
-        """What other nodes may ask of this node."""
+        """The calls that other nodes may make to this node."""
         return {
             "node-control": self._controlled,
             "node-drain": self._drained,
@@ -184,7 +185,7 @@ class Nodes:
         self._core.leases.forget(frozenset([node]))
 
     async def forget(self, node: str) -> Node:
-        """A node that is dead, or has left, stops being a replica and a voter, at once and for good.
+        """Remove a dead or departed node as a replica and a voter, immediately and permanently.
 
         Raises Refused 404, 409.
         """
@@ -208,7 +209,7 @@ class Nodes:
         return self.overview.node(target, None)
 
     def _voter(self, ref: str) -> NodeId | None:
-        """A node that gossip has forgotten after a day, while majorities still count it."""
+        """A node that gossip has forgotten after a day, but that still counts toward majorities."""
         found = [node for node in self._core.leases.maps.members if node.startswith(ref)]
         return found[0] if len(found) == 1 else None
 

@@ -27,7 +27,7 @@ HISTORY = 120
 
 
 class Overview:
-    """`drain()`: how far the drain of this node is; None if it is not drained."""
+    """`drain()`: the progress of this node's drain; None if it is not draining."""
 
     def __init__(self, host: Host, drain: Callable[[], dict[str, Any] | None]) -> None:
         self._host, self._drain, self.core = host, drain, host.core
@@ -91,7 +91,7 @@ class Overview:
         self.report.health({self.core.me: {"short": told(self.core.copies.short())}})
 
     async def history(self, _: dict[str, Any]) -> Any:
-        """For another node: records a second, oldest first."""
+        """For another node: records per second, oldest first."""
         return list(self._past)
 
     # ---- the cluster
@@ -108,7 +108,7 @@ class Overview:
         return MeshOverview(**cluster, history=history, history_step=HISTORY_STEP)
 
     async def behind(self, tenant: str | None) -> list[TaskLag]:
-        """Each node notes its own when it looks for alerts."""
+        """The tasks that are furthest behind. Each node finds its own while it scans for alerts."""
         parts = await self._host.rpc.call_all(self.core.ownership.live(), "behind", {"tenant": tenant})
         found = msgspec.convert([task for part in parts.values() for task in part or ()], list[TaskLag])
         return sorted(found, reverse=True)[:MOST_BEHIND]
@@ -142,7 +142,7 @@ class Overview:
         return self._node(node, answer, self._stewarded())
 
     def _stewarded(self) -> Counter[NodeId | None]:
-        """How many slots each node stewards now, of all regions; None: those that nobody does for the moment."""
+        """How many slots each node stewards now, across all regions. The key None counts slots without a steward."""
         work: Counter[NodeId | None] = Counter()
         for region in {member.meta.region for member in self.core.ownership.members.values()}:
             work.update(self.core.stewards_in(region))
@@ -175,7 +175,7 @@ class Overview:
         )
 
     def find(self, ref: str, *, also: Collection[NodeId] = ()) -> NodeId:
-        """The member with this id, unique id prefix or name. `also`: of those that have left, whom a name may mean.
+        """The member with this id, unique id prefix or name. `also`: departed members that a name may also match.
         Raises Refused 404, 409.
         """
         members = self.core.ownership.members

@@ -37,7 +37,7 @@ async def overview(request: web.Request) -> web.Response:
 
 
 async def health(request: web.Request) -> web.Response:
-    """503 if some tasks cannot continue, so that a probe need not read the answer."""
+    """503 if some tasks cannot continue, so that a probe need not read the body."""
     check_parameters(request)
     found = (await _cluster(request)).health
     assert found is not None
@@ -61,7 +61,7 @@ CLUSTER_ROUTES = (
         path="/v1/overview",
         handler=overview,
         name="read_overview",
-        about="The same, the records a second of the last ten minutes, and the tasks that are furthest behind.",
+        about="Like /v1/cluster, plus records per second for the last ten minutes and the tasks furthest behind.",
         tag="mesh",
         role="viewer",
         scope="tenant",
@@ -72,7 +72,7 @@ CLUSTER_ROUTES = (
         path="/v1/health",
         handler=health,
         name="read_health",
-        about="How the mesh is: what is wrong, since when, what it means, and what to do.",
+        about="Mesh health: what is wrong, since when, what it means, and what to do.",
         tag="mesh",
         role="viewer",
         scope="tenant",
@@ -97,7 +97,7 @@ async def drain(request: web.Request) -> web.Response:
 
 
 async def forget(request: web.Request) -> web.Response:
-    """Answers the node as it is then."""
+    """Returns the node's state after the change."""
     check_parameters(request)
     return json_answer(await part(request, Nodes).forget(request.match_info["id"]))
 
@@ -120,7 +120,7 @@ NODES_ROUTES = (
         for action, about in (
             (
                 "pause",
-                "The node takes no new shards; what it runs stops at its next commit and goes on elsewhere.",
+                "The node takes no new shards; running shards stop at their next commit and continue elsewhere.",
             ),
             ("resume", "The node takes shards again."),
         )
@@ -130,8 +130,8 @@ NODES_ROUTES = (
         path="/v1/nodes/{id}/drain",
         handler=drain,
         name="drain_node",
-        about="The node hands its slots, shards and copies of data to others, until it may be stopped; `drain` of "
-        "GET /v1/cluster says how far it is. With `cancel`, that is taken back.",
+        about="The node hands its slots, shards and data copies to others so that it can be stopped. `drain` in "
+        "GET /v1/cluster shows the progress. `cancel` undoes the drain.",
         tag="mesh",
         role="admin",
         body=DrainBody,
@@ -144,8 +144,8 @@ NODES_ROUTES = (
         path="/v1/nodes/{id}",
         handler=forget,
         name="forget_node",
-        about="A node that is dead, or has left, is no replica any more, at once: others take its copies over, and the "
-        "majorities of locks count it no more. If it comes back, it joins anew. Refused while the node is alive.",
+        about="A dead or departed node stops being a replica at once: others take over its copies, and it no longer "
+        "counts toward lock majorities. If it returns, it joins afresh. Refused while the node is alive.",
         tag="mesh",
         role="admin",
         answers={200: Node},
@@ -162,7 +162,7 @@ async def readyz(request: web.Request) -> web.Response:
     ready, reasons = part(request, NodeHealth).readiness()
     told = (
         reasons if CALLER in request and own_tenant(request) is None else []
-    )  # they name folders of the host
+    )  # the reasons name folders on the host
     health = Health(status="ready" if ready else "not ready", reasons=told)
     return json_answer(health, status=200 if ready else 503)
 

@@ -1,6 +1,6 @@
-"""The mesh as a tenant sees it: its own tasks and rates, and which nodes live.
+"""The mesh as a tenant sees it: its own tasks and rates, and which nodes are alive.
 
-The load of nodes and the reasons for the health of the mesh are left out, because they tell of other tenants.
+Node load and the reasons behind the mesh's health are left out, because they reveal other tenants' activity.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ SUMMARIES = {
 
 
 class Sample(NamedTuple):
-    """Tenant -> what this node has counted until then."""
+    """Tenant -> what this node has counted up to the time `at`."""
 
     at: float
     runs: Counter[str]
@@ -49,7 +49,7 @@ class TenantView:
         self._samples.append(self._sample())
 
     async def status(self, arguments: dict[str, Any]) -> Any:
-        """For another node: the part of this node."""
+        """For another node: this node's part of the tenant's status."""
         tenant, counts = arguments["tenant"], await self._host.counts.read()
         samples = list(self._samples)
         return {

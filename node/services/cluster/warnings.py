@@ -1,7 +1,7 @@
 """What an operator should know about members and copies.
 
-A node that leaves may come back. So it goes on counting among the voters of locks, and of tasks that pause in a cut,
-until an operator forgets it.
+A node that leaves may come back. Until an operator forgets it, it still counts as a voter for locks and for tasks
+that pause during a network partition.
 """
 
 from collections.abc import Iterable
@@ -27,7 +27,7 @@ def absent(core: Core) -> list[NodeId]:
 
 
 def absent_concerns(core: Core) -> list[Concern]:
-    """One for each of them."""
+    """One concern for each absent member."""
     members = core.ownership.members
     return [
         Concern(
@@ -48,7 +48,7 @@ def ref_of(core: Core, node: NodeId) -> str:
 
 
 LASTING = 2
-"""Checks in a row, some seconds apart, before the log says anything: a new member lacks copies for a moment."""
+"""Consecutive checks, a few seconds apart, before a shortage is logged. A new member briefly lacks copies."""
 
 
 def told(short: MissingCopies) -> dict[str, Any]:
@@ -57,7 +57,7 @@ def told(short: MissingCopies) -> dict[str, Any]:
 
 
 def shortage_concerns(core: Core, parts: Iterable[Any]) -> list[Concern]:
-    """From the parts of all nodes that answered."""
+    """Concerns about missing copies, built from the reports of all nodes that answered."""
     slots, dead, copying = 0, dict[NodeId, int](), dict[NodeId, int]()
     for part in parts:
         if not part:
@@ -106,7 +106,7 @@ def _missed(core: Core, node: NodeId, count: int) -> str:
         left = max(0.0, member.since + core.config.ownership.replace_after - core.now)
     wait = f"other copies are made in {left / 60:.0f} min"
     return (
-        f"{count:,} miss node {name}, which is dead: {wait}, or at once with `collect drain {name} --forget`"
+        f"{count:,} had a copy on dead node {name}: {wait}, or at once with `collect drain {name} --forget`"
     )
 
 

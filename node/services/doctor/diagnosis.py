@@ -14,10 +14,10 @@ LEAST_DAYS = 14
 
 
 class Examination(msgspec.Struct, kw_only=True):
-    """What a node says of itself.
+    """What a node reports about itself.
 
-    `unreached`: name -> address of the members that did not answer it. `skew`: name -> seconds by which the clock of a
-    member is surely ahead of its own. `certificate_days`: until it expires. `finds_others`: it has seeds, or uses mDNS.
+    `unreached`: name -> address of each member that did not answer it. `skew`: name -> seconds by which that member's
+    clock is at least ahead. `certificate_days`: days until expiry. `finds_others`: the node has seeds or uses mDNS.
     """
 
     name: str
@@ -129,7 +129,7 @@ CHECKS: dict[str, tuple[Callable[[Nodes], Findings], str]] = {
 }
 """Name -> the check, and what to say if it finds nothing."""
 PROBLEMS = frozenset({"ports", "clocks", "roots"})
-"""Their findings harm tasks now. The others are warnings."""
+"""Findings of these checks harm tasks now. Other findings are warnings."""
 
 
 def diagnose(nodes: Nodes) -> Iterator[Diagnosis]:

@@ -22,7 +22,7 @@ from node.service import Host, Service
 from node.services.doctor.diagnosis import Examination, diagnose
 
 WITHIN = 3.0
-"""Seconds in which a node must tell its time."""
+"""Seconds that a node has to report its time."""
 
 
 async def read(request: web.Request) -> web.Response:
@@ -85,10 +85,10 @@ class Doctor(Service):
         return msgspec.to_builtins(found)
 
     async def _probe(self, node: NodeId, into: Examination) -> None:
-        """The other node has read its clock before this one does, so a slow answer never looks like a wrong clock."""
+        """The other node reads its clock before this one does, so a slow answer never looks like a wrong clock."""
         member = self.host.core.ownership.members[node]
         try:
-            with contextlib.suppress(Refused):  # the node did not answer
+            with contextlib.suppress(Refused):  # the node is reachable, but did not report its time
                 into.skew[member.meta.name] = (
                     await self.host.rpc.call(node, "time", {}, timeout=WITHIN) - time.time()
                 )

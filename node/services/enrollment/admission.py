@@ -1,4 +1,4 @@
-"""Join tokens, the join key, and revocations. Turns names into ids, and has the thread of membership act."""
+"""Join tokens, the join key, and revocations. Turns names into ids, and runs changes on the membership thread."""
 
 from collections.abc import Callable, Coroutine
 from typing import Any, Literal, TypeVar
@@ -23,7 +23,7 @@ log = get_logger(__name__)
 
 
 class Admission:
-    """Who may join the mesh, and who is shut out. `node`: an id, a unique beginning of an id, or a name."""
+    """Admits nodes to the mesh and revokes them. `node`: an id, a unique id prefix, or a name."""
 
     def __init__(self, me: NodeId, membership: Membership, roster: Roster, ring: KeyRing) -> None:
         self._me, self._membership, self._roster, self._ring = me, membership, roster, ring
@@ -65,7 +65,7 @@ class Admission:
         return JoinKey(mesh=key.mesh_id, generation=key.generation)
 
     async def revoke(self, node: str, *, keep_key: bool) -> Verdict:
-        """Revoke first, then rotate the key. So no member passes the new key to the revoked node."""
+        """Revoke first, then rotate the key, so that no member passes the new key to the revoked node."""
         entry = self._find(node, [entry for entry in self._roster.entries() if not entry.revoked])
         if entry.id == self._me:
             raise refuse(409, "oneself", "a node cannot shut itself out: ask another node to")

@@ -1,4 +1,4 @@
-"""/v1/join-tokens, /v1/join-key, /v1/nodes/{id}/revoke: who may be of the mesh."""
+"""/v1/join-tokens, /v1/join-key, /v1/nodes/{id}/revoke: which nodes may be members."""
 
 from typing import Annotated
 
@@ -26,14 +26,14 @@ Life = Annotated[
 
 
 class TokenBody(Section):
-    """What a token shall be good for."""
+    """How long the token is valid, and how many nodes it admits."""
 
     expires: Life = 3600.0
     uses: Annotated[int, Meta(ge=1, le=MAX_USES)] = 1
 
 
 class RevokeBody(Section):
-    """`keep_key`: do not rotate the key of the mesh, which the node knows, and could let others in with."""
+    """`keep_key`: do not rotate the mesh key. The revoked node knows that key and could use it to let others in."""
 
     keep_key: bool = False
 
@@ -55,7 +55,7 @@ def _life(expires: float) -> float:
 
 
 async def tokens(request: web.Request) -> web.Response:
-    """Those that expired less than a week ago too."""
+    """Includes tokens that expired less than a week ago."""
     check_parameters(request)
     return json_answer(await part(request, Admission).tokens())
 
@@ -67,15 +67,15 @@ async def withdraw(request: web.Request) -> web.Response:
 
 
 async def rotate(request: web.Request) -> web.Response:
-    """Members go on undisturbed, and get it when they come back; key files and tokens of before open nothing."""
+    """Members keep running, and offline members get the new key on return. Old key files and tokens stop working."""
     check_parameters(request)
     await read_table(request, Nothing)
     return json_answer(await part(request, Admission).rotate())
 
 
 async def revoke(request: web.Request) -> web.Response:
-    """Its connections end, on every live node within a second, and it cannot join again. Unless `keep_key`, the
-    key of the mesh is rotated as well.
+    """Every live node closes its connections to the node within a second, and the node cannot rejoin. The mesh key
+    is also rotated, unless `keep_key` is set.
     """
     check_parameters(request)
     body, _ = await read_table(request, RevokeBody)
@@ -161,7 +161,7 @@ ROUTES = (
         path="/v1/nodes/{id}/readmit",
         handler=readmit,
         name="readmit_node",
-        about="Take a revocation back.",
+        about="Undo a revocation.",
         tag="admission",
         role="admin",
         body=Nothing,

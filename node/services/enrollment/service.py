@@ -1,4 +1,4 @@
-"""Who may be a member of the mesh: join tokens, the join key, revocations."""
+"""Controls which nodes may be members: join tokens, the join key, revocations."""
 
 from collections.abc import Iterable
 

@@ -3,5 +3,5 @@
 routes.py   /v1/events
 events.py   joins the events of all nodes into one stream
 
-Each node publishes its own to `node.runtime.events`.
+Each node publishes its own events to `node.runtime.events`.
 """

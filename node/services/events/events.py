@@ -1,8 +1,8 @@
 """The events of the whole mesh, as one stream.
 
-While somebody listens, and for a minute after, this node asks every live node for its news. A question waits at the
-other node until something happens there. Of the members only this node's own view is told, since the views of the
-others are the same news again.
+While a client listens, and for a minute afterwards, this node polls every live node for new events. The other node
+holds each request until something happens there. Member events come only from this node's own view, because the other
+nodes would report the same changes.
 """
 
 import asyncio
@@ -18,21 +18,21 @@ from node.runtime.calls import NoAnswer, Rpc
 from node.runtime.events import Event, EventStream
 
 OF_EVERY_NODE = ("member", "settings", "settings-conflict", "reset")
-"""Kinds of events that each node makes by itself. They are not passed on."""
+"""Kinds of events that each node generates on its own. They are not passed on."""
 PATIENCE = 10.0
-"""Seconds for which a node holds a question about events. The asking node waits twice as long."""
+"""Seconds for which a node holds a request for events. The asking node waits twice as long."""
 PAUSE = 1.0
-"""Seconds between two checks of the members, and after a question without an answer."""
+"""Seconds between two checks of the members, and after an unanswered request."""
 LINGER = 60.0
 """Seconds for which the mesh is followed after the last listener has gone."""
 MOST = 500
-"""Events in an answer."""
+"""Maximum events in one answer."""
 FIRST = 1.0
-"""Seconds within which all nodes should have said where they stand before a stream begins."""
+"""Seconds to wait for all nodes to report their position before a stream begins."""
 
 
 class Recent(msgspec.Struct):
-    """`last`: the number up to which this is; `events`: (kind, data). `gap`: some before them are forgotten."""
+    """`last`: the number of the last event covered. `events`: (kind, data). `gap`: some earlier events were lost."""
 
     epoch: str
     last: int
@@ -53,7 +53,7 @@ class MeshEvents:
         self._begun: dict[NodeId, asyncio.Event] = {}
 
     async def listen(self, *, after: int | None, task: str | None, mesh: bool) -> AsyncIterator[Event | None]:
-        """As `EventStream.listen`; `mesh`: of all nodes."""
+        """Like `EventStream.listen`. `mesh`: include the events of all nodes."""
         if not mesh:
             async for event in self.own.listen(after=after, task=task):
                 yield event
@@ -68,7 +68,7 @@ class MeshEvents:
             self._left = asyncio.get_running_loop().time()
 
     async def recent(self, arguments: dict[str, Any]) -> Any:
-        """For another node: a `Recent`, after `after` if `epoch` is this start."""
+        """For another node: a `Recent`. It holds the events after `after` only if `epoch` matches this start."""
         if arguments["epoch"] != self.epoch:
             return msgspec.to_builtins(Recent(self.epoch, self.own.last))
         with contextlib.suppress(TimeoutError):
@@ -116,7 +116,7 @@ class MeshEvents:
                     self._lost(node, "it is gone")
                 await asyncio.sleep(PAUSE)
         finally:
-            self._attending = None  # who comes now begins anew
+            self._attending = None  # the next listener starts afresh
             following = list(self._following.values())
             self._following.clear()
             self._begun.clear()
@@ -139,15 +139,15 @@ class MeshEvents:
             try:
                 told = await self._rpc.call(node, "events", arguments, timeout=2 * PATIENCE)
                 answer = msgspec.convert(told, Recent)
-            except (NoAnswer, Refused, msgspec.ValidationError):  # it is gone, or too old to tell
+            except (NoAnswer, Refused, msgspec.ValidationError):  # the node is gone or outdated
                 await asyncio.sleep(PAUSE)
                 continue
             if epoch and (answer.epoch != epoch or answer.gap):
-                self._lost(node, "it has started anew" if answer.epoch != epoch else "it was too fast")
+                self._lost(node, "it restarted" if answer.epoch != epoch else "it was too fast")
             epoch, after = answer.epoch, answer.last
             for kind, data in answer.events:
                 self.all.publish(kind, data)
             self._begun[node].set()
 
     def _lost(self, node: NodeId, why: str) -> None:
-        self.all.publish("reset", {"node": node, "reason": f"not all of node {node} is known: {why}"})
+        self.all.publish("reset", {"node": node, "reason": f"events of node {node} may be missing: {why}"})

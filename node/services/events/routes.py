@@ -2,8 +2,8 @@
 
 An event id is "<epoch>.<number>"; the epoch names one start of one node, and one of its two streams: what it learns
 itself (`scope=node`), and what all nodes learn (`scope=cluster`). A client that comes back with an id of this epoch
-gets what it missed. With any other id it gets a `reset` event first: it must read again what it shows, for this node
-cannot know what it missed. A comment at the start, and every 15 s, shows that the connection lives.
+gets what it missed. With any other id it gets a `reset` event first: it must fetch the current state again, because
+this node cannot know what it missed. A comment at the start, and every 15 s, shows that the connection is alive.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ async def events(request: web.Request) -> web.StreamResponse:
         source = _only(tenant, source)
     with contextlib.suppress(ConnectionError):  # the client went away
         if given and after is None:
-            await response.write(frame(epoch, 0, "reset", {"reason": "the id is of another node or start"}))
+            await response.write(frame(epoch, 0, "reset", {"reason": "the id is from another node or start"}))
         await _forward(response, epoch, source, request.app[CONTEXT].closing)
     return response
 
@@ -58,7 +58,7 @@ async def _only(tenant: str, source: AsyncIterator[Event | None]) -> AsyncIterat
 
 def _of_mesh(scope: str) -> bool:
     if scope not in SCOPES:
-        raise bad_parameter("scope", "is no scope", value=scope[:64], allowed=list(SCOPES))
+        raise bad_parameter("scope", "is not a scope", value=scope[:64], allowed=list(SCOPES))
     return scope == "cluster"
 
 
@@ -91,7 +91,7 @@ async def _forward(
 
 
 def resume_point(epoch: str, given: str | None) -> int | None:
-    """The number after which to go on; None for an id that is not of this epoch."""
+    """The event number to resume after; None if the id is from another epoch."""
     its, _, number = (given or "").rpartition(".")
     return int(number) if its == epoch and number.isdigit() and number.isascii() else None
 
@@ -107,9 +107,9 @@ ROUTES = (
         path="/v1/events",
         handler=events,
         name="read_events",
-        about="What happens to the nodes and tasks, as server-sent events; goes on after Last-Event-ID. A node by "
-        "itself tells of the tasks that it stewards (`steward` of a task). Kinds: `task` (its `state`), `batch` (of "
-        "more than 16 small ones that ended together: their number and the first), `member`, `settings`, "
+        about="Node and task changes, as server-sent events; resumes after Last-Event-ID. By default a node "
+        "reports the tasks that it stewards (`steward` of a task). Kinds: `task` (its `state`), `batch` (when "
+        "more than 16 small tasks end together: their count and the first), `member`, `settings`, "
         "`settings-conflict`, `reset`.",
         tag="mesh",
         role="viewer",
@@ -117,7 +117,7 @@ ROUTES = (
         parameters=(
             Parameter(
                 "scope",
-                "node: what this node learns (the default); cluster: what all do (with `task`).",
+                "node: what this node learns (the default); cluster: what all nodes learn (default with `task`).",
                 Literal["node", "cluster"],
             ),
             Parameter("task", "Events of the task with this id only."),

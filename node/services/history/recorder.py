@@ -21,7 +21,7 @@ SAVE_EVERY = 300.0
 
 
 class History(msgspec.Struct, kw_only=True):
-    """Amounts a second, one for each `step` seconds from `start` on.
+    """Rates per second, one for every `step` seconds from `start` on.
 
     `regions`: region -> series -> values. The series are records, bytes, dead_letters, runs and failed_runs.
     `missing`: names of the nodes that did not answer.
@@ -39,7 +39,7 @@ class Recorder:
         self._rings = {span: Ring(*shape) for span, shape in SPANS.items()}
         self._counted = [0] * len(SERIES)
         self._unsaved = False
-        with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):  # the charts begin anew
+        with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):  # the charts start empty
             version, rings = msgspec.json.decode(self._path.read_bytes(), type=tuple[int, dict[str, Ring]])
             self._rings |= rings if version == VERSION else {}
 
@@ -57,7 +57,7 @@ class Recorder:
             self.save()
 
     def record(self, at: float) -> None:
-        """Put down to this time what was counted since the last call."""
+        """Attribute everything counted since the last call to the time `at`."""
         counters = self._host.core.steward.results.counters
         written, dead = (counters.records[kind].total() for kind in ("written", "dead"))
         failed = sum(number for (_, state), number in counters.runs.items() if state == "failed")
@@ -69,7 +69,7 @@ class Recorder:
 
     def save(self) -> None:
         if self._unsaved:
-            with contextlib.suppress(OSError):  # the health of the node tells of its disk
+            with contextlib.suppress(OSError):  # the node's health check reports disk problems
                 replace_file(self._path, msgspec.json.encode((VERSION, self._rings)))
                 self._unsaved = False
 
@@ -78,7 +78,7 @@ class Recorder:
         return list(self._rings[arguments["span"]].sums.items())
 
     async def history(self, span: str, now: float) -> History:
-        """It ends with the last count that all nodes have made, so its last step may be shorter."""
+        """The history ends at the last count that all nodes have made, so its last step may be shorter."""
         ownership, (step, length) = self._host.core.ownership, SPANS[span]
         metas = {node: ownership.members[node].meta for node in ownership.live()}
         parts = await self._host.rpc.call_all(metas, "history-ring", {"span": span})

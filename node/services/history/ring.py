@@ -1,4 +1,4 @@
-"""Sums by step of time, of which the oldest are forgotten."""
+"""Sums per time step. The oldest steps are dropped."""
 
 from collections.abc import Sequence
 from operator import add

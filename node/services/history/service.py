@@ -28,7 +28,7 @@ class HistoryService(Service):
             path="/v1/history",
             handler=history,
             name="read_history",
-            about="Records, bytes and runs a second, by region.",
+            about="Records, bytes and runs per second, by region.",
             tag="mesh",
             role="viewer",
             parameters=(

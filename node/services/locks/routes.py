@@ -31,7 +31,7 @@ Ttl = Annotated[
 
 
 class LockBody(Section):
-    """`ttl`: how long to hold it. `holder`: what others are told. `token`: of the lock held already, to renew it."""
+    """`ttl`: how long to hold the lock. `holder`: the name others see. `token`: the current token, to renew it."""
 
     ttl: Ttl = 30.0
     holder: Annotated[str, Meta(max_length=128)] = ""
@@ -40,8 +40,8 @@ class LockBody(Section):
 
 async def put(request: web.Request) -> web.Response:
     """Without `token`, take the lock: 200 with its token, or 409 with the holder. With `token`, renew it: 409 if it is
-    not held under that token any more. A lock needs a majority of the replicas of its slot, else 503. What the lock
-    protects must refuse smaller tokens than the largest it has seen: a frozen holder may write after it lost the lock.
+    no longer held under that token. Without a majority of the slot's replicas, the answer is 503. The protected
+    resource must reject tokens below the largest it has seen, because a frozen holder may write after losing the lock.
     """
     check_parameters(request, "tenant")
     body, _ = await read_table(request, LockBody)
@@ -60,7 +60,7 @@ async def get(request: web.Request) -> web.Response:
 
 
 async def delete(request: web.Request) -> web.Response:
-    """Free the lock before its time; its `token` says whose it is."""
+    """Free the lock before it expires. `token` identifies the holder."""
     check_parameters(request, "tenant", "token")
     token = parameter_int(request, "token", low=1, high=MAX_TOKEN)
     if token is None:
@@ -89,10 +89,10 @@ def _ttl(body: LockBody) -> float:
     if not SHORTEST <= body.ttl <= LONGEST:
         item = ProblemItem(
             pointer="/ttl",
-            message="is not within 1s and 1h",
+            message="is not between 1s and 1h",
             value=body.ttl,
             allowed=["1s", "1h"],
-            remedy="renew it meanwhile",
+            remedy="renew the lock to hold it longer",
         )
         raise invalid([item], "the lock")
     return body.ttl
@@ -104,7 +104,7 @@ _LOCK = Parameter(
     "name", "The name of the lock.", Annotated[str, Meta(pattern=f"^{_NAME.pattern}$")], "path", True
 )
 _TOKEN = Parameter(
-    "token", "Under which it is held.", Annotated[int, Meta(ge=1, le=MAX_TOKEN)], required=True
+    "token", "The token of the held lock.", Annotated[int, Meta(ge=1, le=MAX_TOKEN)], required=True
 )
 
 ROUTES = (

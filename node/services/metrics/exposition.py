@@ -1,7 +1,7 @@
 """Collects the metrics of all services for one answer, and limits the number of series.
 
 The first `MOST` values of a label have series of their own, until there are `SERIES` series with labels. All later
-values share the series `other`. That stays so for as long as the node runs, because no counter may decrease.
+values share the series `other`. This assignment is fixed while the node runs, because no counter may decrease.
 """
 
 from collections import defaultdict
@@ -32,7 +32,7 @@ class Exposition:
         self._series: set[tuple[str, ...]] = set()
 
     async def registry(self, tenant: str | None = None) -> CollectorRegistry:
-        """The metrics of this moment. `tenant`: only the series that name it."""
+        """The current metrics. `tenant`: only the series with this tenant label."""
         found = [metric for service in self._services for metric in await service.metrics()]
         if tenant is not None:
             return registry_of(metric for metric in found if metric.labels.get("tenant") == tenant)
@@ -59,7 +59,7 @@ class Exposition:
 
 
 def registry_of(metrics: Iterable[Metric]) -> CollectorRegistry:
-    """With a family for each name. Metrics that share a series are added up; of ratios the largest counts."""
+    """A registry with one family per name. Metrics that share a series are summed; ratios take the maximum."""
     kinds: dict[str, Metric] = {}
     series: dict[str, defaultdict[tuple[str, ...], float]] = {}
     for metric in metrics:

@@ -1,4 +1,4 @@
-"""Series for single tasks. Each node tells of the named tasks that it schedules, those with the oldest data first."""
+"""Series for single tasks. Each node reports the named tasks that it schedules, those with the oldest data first."""
 
 from collections.abc import Iterator
 from datetime import datetime

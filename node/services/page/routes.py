@@ -1,6 +1,6 @@
-"""/ and /page/...: the web page. /v1/sessions: how a browser gets in.
+"""/ and /page/...: the web page. /v1/sessions: browser sign-in.
 
-The page only shows what the API tells, and only runs code from these files: its policy forbids anything else.
+The page only shows what the API returns, and only runs code from these files: its policy forbids anything else.
 """
 
 from pathlib import Path
@@ -27,7 +27,7 @@ POLICY = {
 
 
 async def page(request: web.Request) -> web.StreamResponse:
-    """It holds no data."""
+    """The page's files contain no mesh data."""
     path = FILES.get(request.match_info.get("file", START))
     if path is None:
         raise web.HTTPNotFound
@@ -35,7 +35,7 @@ async def page(request: web.Request) -> web.StreamResponse:
 
 
 async def issue_code(request: web.Request) -> web.Response:
-    """Send it as `Authorization: Code CODE`, within two minutes."""
+    """Send the code as `Authorization: Code CODE` within two minutes."""
     check_parameters(request)
     await read_table(request, Nothing)
     code = request.app[SESSIONS].issue_code(request)
@@ -43,7 +43,7 @@ async def issue_code(request: web.Request) -> web.Response:
 
 
 async def begin(request: web.Request) -> web.Response:
-    """The cookie counts only together with the key, sent as `X-Collect-Session`."""
+    """The cookie is valid only together with the key, sent as `X-Collect-Session`."""
     check_parameters(request)
     await read_table(request, Nothing)
     cookie, key = request.app[SESSIONS].open(request)
@@ -76,7 +76,7 @@ ROUTES = (
         path="/v1/sessions/codes",
         handler=issue_code,
         name="create_session_code",
-        about="A code that stands for the token in one request, as `collect open` needs it.",
+        about="A code that replaces the token for one request. `collect open` uses it.",
         tag="page",
         role="viewer",
         scope="shared",
@@ -90,7 +90,7 @@ ROUTES = (
         path="/v1/sessions",
         handler=begin,
         name="create_session",
-        about="Let a browser in with a cookie, for as long as it is used every 12 hours.",
+        about="Sign a browser in with a cookie. The session expires after 12 hours without use.",
         tag="page",
         role="viewer",
         scope="shared",

@@ -1,4 +1,4 @@
-"""The web page of the mesh, which every node serves, and the way in: codes and sessions."""
+"""The web page of the mesh, which every node serves, and its sign-in codes and sessions."""
 
 from node.service import Service
 from node.services.page import routes

@@ -9,34 +9,34 @@ target, the network and the load of this node. So it is measured again and again
     hold    some rounds at what the target serves
 
 Several very late answers in a row cause a restart at once: a drain in which the old base no longer counts. If they all
-come together and the next answer is on time, a node has stalled, and the round only begins anew. Many errors lower the
-limit, and the climb goes on later.
-`make bench-concurrency` gave the constants.
+come together and the next answer is on time, a node has stalled, and the round just starts over. Many errors lower the
+limit, and the climb resumes later.
+The constants come from `make bench-concurrency`.
 """
 
 import math
 from typing import Literal
 
 QUEUED = 1.1
-"""A latency of so many times the base shows a queue."""
+"""A latency of this many times the base indicates a queue."""
 CHANGED = 1.35
 """If the latency differs from the base by this factor, the base is measured again."""
 USUAL_JITTER, MOST_SLACK = 0.04, 0.3
 """With more jitter both factors grow, at most by this share."""
 DRAINED = 0.85
-"""Of what the target serves. Lower finds the base sooner, and leaves the target idle meanwhile."""
+"""The share of the target's capacity used in a drain. Lower finds the base sooner, but leaves the target idle."""
 LEAST_STEP, MOST_STEP = 0.08, 0.5
 """The share by which the limit changes. It doubles while the limit moves in one direction."""
 MOST_HELD = 16
-"""Rounds. A low limit is held for fewer, because its rounds take longer. So is a limit from imprecise latencies."""
+"""Maximum rounds to hold a limit. Fewer if the limit is low (rounds take longer) or latencies are imprecise."""
 LEAST_ANSWERS, MOST_ANSWERS, PRECISION, LEAST_SECONDS = 6, 150, 0.06, 0.2
-"""A round goes on while its mean latency is less precise than this."""
+"""A round continues while its mean latency is less precise than this."""
 TOO_MANY, ERROR_SHARE = 3, 0.15
 """Fewer errors in a round, or fewer late answers in a row, happen without overload too."""
 
 
 class Latencies:
-    """Of the good answers of one round, in seconds."""
+    """The latencies of the successful answers in one round, in seconds."""
 
     def __init__(self) -> None:
         self.count, self.mean, self._squares = 0, 0.0, 0.0
@@ -58,7 +58,7 @@ class Latencies:
 
     @property
     def late(self) -> float:
-        """An answer hardly ever takes so long."""
+        """A latency that an answer hardly ever reaches."""
         return max(1.8 * self.mean, self.mean + 5 * self.error * math.sqrt(self.count))
 
     def enough(self, limit: int) -> bool:
@@ -68,13 +68,13 @@ class Latencies:
         return known and self.count * self.mean >= LEAST_SECONDS * limit
 
     def above(self, other: "Latencies", factor: float) -> bool:
-        """By this factor, and by more than chance."""
+        """Whether this mean exceeds the other by `factor`, and by more than chance would explain."""
         error = math.hypot(self.error, other.error)
         return self.mean > max(factor * other.mean + error, other.mean + 2.5 * error)
 
 
 class AdaptiveLimit:
-    """`round`: its number. A request belongs to the round in which it began."""
+    """`round`: the number of the current round. A request belongs to the round in which it began."""
 
     def __init__(self) -> None:
         self.round, self.value = 0, 1
@@ -84,13 +84,13 @@ class AdaptiveLimit:
         self._errors = self._late = self._wait = 0
         self._before_late, self._late_since = 1, 0.0
         self._stalled = False
-        """The round has begun anew. It does so only once, because an overloaded target may answer in bursts too."""
+        """The round has started over. That happens only once, because an overloaded target may answer in bursts too."""
         self._held = self._jitter = 0.0
-        """The latency of the last round if it held the limit; by which share such rounds differ."""
+        """The latency of the last round, if it held the limit; and the relative variation between such rounds."""
 
     @property
     def allowed(self) -> int:
-        """After a late answer its permit stays unused until the next answer tells more."""
+        """The current limit. The permit of a late answer stays unused until the next answer gives more evidence."""
         return max(1, self.value - self._late) if self._phase != "restart" else self.value
 
     def observe(self, seconds: float, *, overloaded: bool, began: int, most: int, now: float) -> None:
@@ -159,7 +159,7 @@ class AdaptiveLimit:
 
     @property
     def _slack(self) -> float:
-        """If the latency varies under one limit, only a longer queue can be told from chance."""
+        """If the latency varies under one limit, only a longer queue can be distinguished from noise."""
         return 1 + min(MOST_SLACK, 6 * max(0.0, self._jitter - USUAL_JITTER))
 
     def _begin(self, limit: int) -> None:

@@ -26,7 +26,7 @@ class Allocations:
         """(key, holder) -> when the permit expires."""
 
     async def allocate(self, key: str, holder: str, ttl: float) -> float:
-        """Take a permit and a turn, or renew the permit. Returns its seconds. Raises Refused 404, 409 or 503."""
+        """Take a permit and a turn, or renew the permit. Returns its TTL in seconds. Raises Refused 404, 409 or 503."""
         limited, rated = await self._limits(key)
         renews = limited and self._until.get((key, holder), 0) > boottime()
         shared = SharedRate(self._host.rpc.call_here, key, Unlimited())
@@ -67,7 +67,7 @@ class Allocations:
         await self._host.rpc.call_all(nodes, "permit.record", {"key": key, "holder": holder, "ttl": ttl})
 
     async def _tell_keeper(self, key: str, holder: str, action: str) -> None:
-        with contextlib.suppress(Refused):  # a renewal is repeated, and a permit ends by itself
+        with contextlib.suppress(Refused):  # renewals are repeated, and permits expire anyway
             await self._permits.ask(
                 {"key": key, "request": CLIENT + holder, "action": action, "outcome": None}
             )

@@ -1,7 +1,7 @@
 """Limits the requests that all tasks on all nodes have open at a target.
 
 The node that gives the turns of a key also gives its permits, under the same lock, first come first served. A shard
-renews its permit while its request is open. So the permit of a dead shard ends, and a node that takes over learns of
+renews its permit while its request is open. So the permit of a dead shard expires, and a node that takes over learns of
 the open requests before it gives the first permit.
 """
 
@@ -34,12 +34,12 @@ TARGET_CONCURRENCY: Setting[Concurrency | None] = Setting(
     "Requests that all tasks with this `rate_key` may have open at once, such as `{max = 16, adaptive = true}`.",
 )
 CLIENT = "@"
-"""Begins the id of a permit that a client of the API holds."""
+"""The id prefix of a permit held by an API client."""
 
 
 @dataclasses.dataclass
 class _Claim:
-    """`until`: when it ends unless it is renewed. `round`: of the adaptive limit, when the permit was given."""
+    """`until`: when the claim expires unless renewed. `round`: the adaptive limit's round when the permit was given."""
 
     until: float = 0.0
     round: int = -1
@@ -47,7 +47,7 @@ class _Claim:
 
 
 class Permits:
-    """Of one key, by the ids that shards give their requests. `opens`: no permit is given before that time."""
+    """The permits of one key, by request id. `opens`: no permit is given before this time."""
 
     def __init__(self, opens: float = 0.0) -> None:
         self._opens = opens
@@ -77,7 +77,7 @@ class Permits:
     def release(
         self, request: str, setting: Concurrency, outcome: tuple[float, bool] | None, now: float
     ) -> None:
-        """`outcome`: the seconds of the request, and whether the target was overloaded."""
+        """`outcome`: the request's duration in seconds, and whether the target was overloaded."""
         self.waiting.pop(request, None)
         claim = self.open.pop(request, None)
         if setting.adaptive and outcome and claim:
@@ -123,7 +123,7 @@ class SharedPermits:
         return await self._rates.call_keeper("permit.give", arguments)
 
     async def give(self, arguments: dict[str, Any]) -> bool:
-        """False: claim it again. Raises Refused 503 without the lock."""
+        """Returns False if the caller must claim again. Raises Refused 503 without the lock."""
         key, request, now = arguments["key"], arguments["request"], boottime()
         if (setting := self.setting(key)) is None:
             return True

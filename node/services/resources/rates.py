@@ -1,9 +1,9 @@
 """Shares the request rate of a target among all tasks on all nodes.
 
-One node gives out the turns of a key, evenly spaced. It holds a lock of the majority meanwhile, and gives no turn that
-lies beyond its lock. So the turns of two nodes never mix, and a node that is cut off gets none.
+One node gives out the turns of a key, evenly spaced. It holds a majority lock meanwhile, and gives no turn that
+falls after the lock expires. So the turns of two nodes never mix, and a node that is cut off gets none.
 
-Each request costs a question to that node. In return no part of the rate lies unused on an idle node, as it would if
+Each request costs a call to that node. In return no part of the rate lies unused on an idle node, as it would if
 nodes leased portions of it.
 """
 
@@ -29,18 +29,18 @@ RATES: Setting[float | None] = Setting(
     'Requests that all tasks with this `rate_key` may send together, such as "50/s".',
 )
 TTL = 4.0
-"""Seconds of the lock. No request is sent for about so long after its holder has died."""
+"""The lock's lifetime in seconds. After its holder dies, no request is sent for about this long."""
 AHEAD = 1.0
-"""Seconds for which turns are given in advance. A new rate counts after so long."""
+"""Seconds for which turns are given in advance. A new rate takes effect after this long."""
 USED = 0.975
-"""Of a rate. Requests reach a target less evenly than their turns are given: see `make bench-rates`."""
+"""The share of a rate that is used. Requests arrive less evenly than their turns: see `make bench-rates`."""
 OWNER = "_rates"
 """The tenant of the locks. No real tenant has such a name."""
 
 
 @dataclasses.dataclass
 class Turns:
-    """Of one key. `last`: the time of the last turn. `until`: when the lock ends. `trouble`: why it is not held."""
+    """One key's turns. `last`: time of the last turn. `until`: when the lock ends. `trouble`: why it is not held."""
 
     last: float = -math.inf
     until: float = 0.0
@@ -56,7 +56,7 @@ class Turns:
         self.per_second = round((self.given - given) / (now - then), 1)
 
     def take(self, amount: float, rate: float, now: float) -> tuple[bool, float]:
-        """Whether there is a turn; and the seconds until it, or until asking again makes sense. Raises Refused."""
+        """Whether a turn was given, and the seconds until that turn or until the next try. Raises Refused."""
         turn = max(now, self.last + amount / rate)
         if turn > now + AHEAD:
             return False, AHEAD / 2
@@ -105,7 +105,7 @@ class SharedRates:
             raise refuse(503, "no-turn", str(error)) from None
 
     async def give(self, arguments: dict[str, Any]) -> tuple[bool, float, float]:
-        """What `Turns.take` says, and the seconds between two turns."""
+        """The result of `Turns.take`, and the seconds between two turns."""
         key, now = arguments["key"], boottime()
         rate = self.rate(key, arguments.get("rate"))
         return (*self.hold(key, now).take(arguments["amount"], rate * USED, now), 1 / rate)

@@ -30,8 +30,8 @@ async def status(request: web.Request) -> web.Response:
 
 
 async def allocate(request: web.Request) -> web.Response:
-    """It waits three seconds for a permit of `concurrency.KEY` and a turn of `rates.KEY`, then answers 409. If you ask
-    again within three seconds, you keep your place in the queue. If you hold the permit already, it is renewed.
+    """Waits up to three seconds for a permit of `concurrency.KEY` and a turn of `rates.KEY`, then answers 409. If you
+    ask again within three seconds, you keep your place in the queue. If you hold the permit already, it is renewed.
     """
     key, holder = _names(request)
     body, _ = await read_table(request, AllocationBody)

@@ -36,7 +36,7 @@ async def apply(request: web.Request) -> web.Response:
 
 
 async def erase(request: web.Request) -> web.Response:
-    """The audit log gets the field and the numbers, never the values."""
+    """The audit log records the field and the counts, never the values."""
     check_parameters(request, "tenant")
     body, _ = await read_table(request, ErasureBody)
     return await _sweep(
@@ -58,7 +58,7 @@ _TENANT = Parameter("tenant", "Only the tasks of this tenant.")
 ROUTES = (
     Route(
         method="POST", path="/v1/retention", handler=apply, name="apply_retention", tag="retention", role="admin",
-        about="Delete now what the rules of retention name.", scope="tenant", parameters=(_TENANT,),
+        about="Apply the retention rules now.", scope="tenant", parameters=(_TENANT,),
         body=RetentionBody, answers={200: list[Deletion]}, problems=(422,),
     ),
     Route(

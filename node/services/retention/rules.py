@@ -1,4 +1,4 @@
-"""How long the things of a tenant or a task are kept."""
+"""How long the data of a tenant or a task is kept."""
 
 from collections.abc import Mapping
 from typing import Annotated
@@ -10,13 +10,13 @@ from node.core.scheduling.state import KEEP_RUNS
 from node.schema import Seconds
 
 SHORTEST = 3600.0
-"""Seconds for records. A shorter time is most likely a mistake in the unit, and would empty the sink."""
+"""The minimum for `records`, in seconds. Less is most likely a wrong unit, and would empty the sink."""
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What is absent is kept. `tasks` and `runs` count from their end, `records` from the time in their `field`.
+    """Anything left unset is kept. `tasks` and `runs` count from their end, `records` from the time in their `field`.
 
-    `audit`: entries of the tokens of a tenant. `plan`: only report what the rule would delete.
+    `audit`: audit entries made with the tenant's tokens. `plan`: only report what the rule would delete.
     """
 
     tasks: Seconds | None = None
@@ -40,17 +40,17 @@ def _check(rule: Rule) -> None:
 
 
 RULES: Setting[Rule | None] = Setting(
-    "retention.*", Rule, None, "How long the things of TENANT or of TENANT:TASK are kept.", check=_check
+    "retention.*", Rule, None, "How long the data of TENANT or of TENANT:TASK is kept.", check=_check
 )
 RUNS = Setting(
     "tasks.keep_runs",
     Annotated[int, msgspec.Meta(ge=10, le=5000)],
     KEEP_RUNS,
-    "How many runs of each task are listed. Of older runs only the sums stay.",
+    "How many runs of each task are listed. For older runs, only the totals are kept.",
 )
 
 
 def rule_of(rules: Mapping[str, Rule | None], tenant: str, name: str | None) -> Rule | None:
-    """The rule of a task replaces that of its tenant."""
+    """A task's own rule replaces its tenant's rule."""
     own = (f"{tenant}:{name}", f"{tenant}:{name.partition('.')[0]}") if name else ()
     return next((rules[key] for key in (*own, tenant) if key in rules), None)

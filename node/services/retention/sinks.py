@@ -63,7 +63,7 @@ class SinkErasures:
         count, problem = 0, None
         for index, table in enumerate(plugins.spec.sink):
             try:
-                # Of two that rewrite one file, the later would bring back what the earlier has erased.
+                # If two erasures rewrote one file at once, the later would restore what the earlier erased.
                 async with (
                     nullcontext() if erasure.plan else locks.hold(f"erase-{erasure.task}", wait=LOCK_WAIT)
                 ):
@@ -84,7 +84,7 @@ async def _erase(plugins: JobPlugins, index: int, erasure: Erasure) -> int:
 
 
 async def long_call(host: Host, node: NodeId, operation: str, arguments: dict[str, Any]) -> Any:
-    """Waits while the node lives. Raises NoAnswer, Refused."""
+    """Call the node, and wait as long as it is alive. Raises NoAnswer, Refused."""
     ownership = host.core.ownership
     member = ownership.members[node]
     answer = asyncio.create_task(host.rpc.call(node, operation, arguments, timeout=LONGEST))

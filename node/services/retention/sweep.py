@@ -1,4 +1,4 @@
-"""Goes through the tasks of some slots, and deletes what the rules or an erasure name."""
+"""Goes through the tasks of some slots, and deletes what the rules or an erasure select."""
 
 import asyncio
 import re
@@ -48,13 +48,13 @@ class Order(msgspec.Struct, kw_only=True):
     plan: bool = False
 
     def names(self, task: TaskId, tenant: str, name: str | None) -> bool:
-        """Whether it is about this task. A pattern that fits the first id of a batch names all its tasks."""
+        """Whether the order selects this task. A pattern that matches a batch's first id selects all its tasks."""
         known = (str(task), name or "", (name or "").partition(".")[0])
         return self.tenant in (None, tenant) and any(fnmatchcase(one, self.task or "*") for one in known)
 
 
 class Sweeps:
-    """`deleted`: kind of thing -> how many this node has deleted."""
+    """`deleted`: kind of item -> how many this node has deleted."""
 
     def __init__(self, host: Host) -> None:
         self._host, self._core, self._compactor = host, host.core, host.driver.compactor
@@ -104,7 +104,7 @@ class Sweeps:
 
     async def _ask(self, node: NodeId | None, slots: list[int], order: Order) -> list[Deletion]:
         if node is None:
-            return [Deletion(problem="no node answers for some tasks; repeat the command later")]
+            return [Deletion(problem="some tasks have no steward now; repeat the command later")]
         try:
             answer = await long_call(
                 self._host, node, "sweep", {"slots": slots, "order": msgspec.to_builtins(order)}
@@ -118,7 +118,7 @@ class Sweeps:
         return msgspec.to_builtins([one async for one in self.here(arguments["slots"], order)])
 
     async def here(self, slots: list[int], order: Order) -> AsyncIterator[Deletion]:
-        """Tells of the batches in which it found something, and of all that the order names."""
+        """Yields a result for each batch with findings. If the order names tasks, every matching batch has one."""
         rules = self._host.settings.all(RULES)
         only = parse(order.task or "")
         for first, tenant, name in self._batches(slots) if rules or order.field else ():
@@ -160,7 +160,7 @@ class Sweeps:
             yield from ((TaskId(slot, batch, 0), *owner) for batch, owner in found.items())
 
     def _readers(self, first: TaskId, order: Order, *, plain: bool = True) -> list[TaskReader]:
-        """The tasks of a batch that the order names. `plain`: also those that have ended without incident."""
+        """The tasks of a batch that the order names. `plain`: also tasks that ended without incident."""
         ledger = self._compactor.read(first.slot, first.batch) or self._core.replicator.ledger(first.slot)
         entry = ledger.batches.get(first.batch)
         places = [] if entry is None else [place for place in entry.present if plain or place in entry.tasks]
@@ -194,7 +194,7 @@ class Sweeps:
         done.runs += len(names)
 
     def _adds(self, first: TaskId, order: Order) -> bool:
-        """Whether its runs add to each other. After a deletion, its next submit would replace all their records."""
+        """Whether the task's runs accumulate records. If it were deleted, its next submit would replace them all."""
         return any(reader.effective.spec.mode != "full" for reader in self._readers(first, order))
 
     async def _records(self, reader: TaskReader, erasure: Erasure, done: Deletion) -> None:
@@ -213,7 +213,7 @@ class Sweeps:
             done.records, done.problem = done.records + count, done.problem or problem
 
     async def _letters(self, reader: TaskReader, erasure: Erasure, since_ms: int, done: Deletion) -> None:
-        """Also those that are no longer listed, because they were replayed."""
+        """Erase matching dead letters, including those that were replayed and are no longer listed."""
         task, facts = reader.id, reader.facts
         letters = facts.letters().values()
         renames = bool(reader.effective.spec.transform or reader.effective.generation)
@@ -258,14 +258,14 @@ class Sweeps:
 
 
 def _since(kept: float | None) -> int:
-    """What is older than this time is deleted."""
+    """The cutoff time: anything older is deleted."""
     return 0 if kept is None else int(max(0, wall_ms() - kept * 1000))
 
 
 def _holds(letter: Letter, erasure: Erasure, *, renames: bool) -> bool:
-    """A letter may be a broken line, or a record before its transforms. Then a value counts wherever it stands.
+    """A dead letter may be a broken line, or a record before its transforms. In that case a value matches anywhere.
 
-    `renames`: the sink may know a field by another name than the letter does.
+    `renames`: the field may have a different name in the sink than in the dead letter.
     """
     if isinstance(letter.record, dict) and erasure.field in letter.record:
         return erasure.matches(letter.record[erasure.field])

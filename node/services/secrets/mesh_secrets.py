@@ -25,13 +25,13 @@ class MeshSecrets:
         self._host, self._core = host, host.core
 
     def operations(self) -> dict[str, Operation]:
-        """What other nodes may ask of this node."""
+        """The calls that other nodes may make to this node."""
         return {"secret-store": self._store, "secret-delete": self._delete}
 
     def secrets(self, tenant: str | None = None) -> list[Secret]:
-        """What the live nodes have. A secret that they bind to different hosts is listed once for each binding.
+        """The secrets of the live nodes. If nodes bind a secret to different hosts, it is listed once per binding.
 
-        `tenant`: only those that its tasks may use.
+        `tenant`: only the secrets that its tasks may use.
         """
         policy = self._host.quotas.policy_of(tenant or "") or TenantPolicy()
         live = self._core.ownership.live()
@@ -59,7 +59,7 @@ class MeshSecrets:
         return self._with_dead(change)
 
     def _with_dead(self, change: SecretChange) -> SecretChange:
-        """Dead nodes keep what they had, also when they come back."""
+        """Report dead nodes as failed. They keep their old secrets, even after they return."""
         for member in self._core.ownership.members.values():
             if member.state is State.DEAD:
                 change.failed[member.meta.name] = "it is dead; repeat the command when it is back"
@@ -99,7 +99,7 @@ class MeshSecrets:
         return bool(found)
 
     def _change(self, name: str, change: Callable[[], bool | None]) -> bool | None:
-        """Tell the other nodes of the change, before they get the answer."""
+        """Make the change, and tell the other nodes before the caller gets its answer."""
         if (variable := self._host.secrets.variable(name)) is not None:
             raise refuse(
                 409, "environment", f"the environment variable {variable} sets it there; change that"
@@ -107,6 +107,6 @@ class MeshSecrets:
         try:
             return change()
         except OSError as error:
-            raise refuse(507, "not-durable", f"its disk refuses: {error.strerror}") from None
+            raise refuse(507, "not-durable", f"it cannot write to its disk: {error.strerror}") from None
         finally:
             self._host.health.tell()

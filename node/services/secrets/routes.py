@@ -1,4 +1,4 @@
-"""/v1/secrets: which secrets the nodes have, and where they may go. Values only come in."""
+"""/v1/secrets: which secrets the nodes have, and where they may go. Values are never returned."""
 
 import re
 from typing import Annotated
@@ -18,25 +18,25 @@ from node.spec.model import Section
 from node.spec.problems import MASK, Problems
 
 LONGEST = 64 * 1024
-"""Characters of a value. Certificates and keys have some thousand."""
+"""Maximum characters in a value. Certificates and keys have a few thousand."""
 OF_A_TENANT = 200
-"""Every node tells all others the names of its secrets, and their hosts."""
+"""Maximum secrets per tenant. Every node sends all others the names and hosts of its secrets."""
 MOST_HOSTS = 4096
-"""Characters of all hosts of a secret."""
+"""Maximum characters in all hosts of a secret together."""
 _HOST = re.compile(r"(\*\.)?[\w-]+(\.[\w-]+)*|[0-9a-f:]+")
 
 _Host = Annotated[str, Meta(extra_json_schema={"pattern": f"^({_HOST.pattern})$"})]
 
 
 class SecretBody(Section):
-    """`hosts`: the only hosts that the secret may go to; `*.example.org` means all below it. Absent: any host."""
+    """`hosts`: the only hosts that may receive the secret; `*.example.org` means its subdomains. Default: any host."""
 
     value: Annotated[str, Meta(extra_json_schema={"minLength": 1, "maxLength": LONGEST})]
     hosts: Annotated[list[_Host], Meta(extra_json_schema={"minItems": 1})] | None = None
 
 
 async def store(request: web.Request) -> web.Response:
-    """Every live node writes it to its data directory. `failed` names those that did not."""
+    """Every live node writes it to its data directory. `failed` names the nodes that did not."""
     check_parameters(request)
     name = _name(request)
     body = await _body(request)
@@ -70,7 +70,7 @@ def _name(request: web.Request) -> str:
 
 
 async def _body(request: web.Request) -> SecretBody:
-    """Its errors repeat nothing that was sent, since it may be the value in a wrong place."""
+    """Read the body. Errors never echo the input, because it may be the secret value in the wrong place."""
     try:
         body, _ = await read_table(request, SecretBody)
     except Refused as refused:
@@ -90,7 +90,7 @@ async def _body(request: web.Request) -> SecretBody:
         if not _HOST.fullmatch(host):
             remedy = "give a name or an address without scheme, port and path"
             allowed = ["api.example.com", "*.example.com", "192.0.2.7"]
-            problems.add(f"/hosts/{index}", "is no host", value=host, allowed=allowed, remedy=remedy)
+            problems.add(f"/hosts/{index}", "is not a host", value=host, allowed=allowed, remedy=remedy)
     if problems.items:
         raise invalid(problems.items, "the secret")
     return body

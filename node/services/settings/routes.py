@@ -39,7 +39,7 @@ class SettingsBody(Section):
 
 
 class RollbackBody(Section):
-    """The revision whose values shall count again. 0 stands for the defaults."""
+    """The revision whose values to restore. 0 means the defaults."""
 
     revision: Annotated[int, Meta(ge=0)]
 
@@ -90,7 +90,7 @@ async def patch(request: web.Request) -> web.Response:
 
 
 async def rollback(request: web.Request) -> web.Response:
-    """This is a new revision. It brings back no change that was made for a limited time."""
+    """A rollback is a new revision. It does not restore temporary changes."""
     check_parameters(request, "plan")
     body, _ = await read_table(request, RollbackBody)
     return await _change(request, part(request, MeshSettings).back_to(body.revision))
@@ -158,7 +158,7 @@ ROUTES = (
         path="/v1/config/{key}",
         handler=unset,
         name="unset_setting",
-        about="Give a setting its default again.",
+        about="Reset a setting to its default.",
     ),
     _changing(
         method="PATCH",

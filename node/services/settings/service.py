@@ -1,4 +1,4 @@
-"""Applies the changes that other nodes make to the settings, and tells of them as events."""
+"""Applies the changes that other nodes make to the settings, and publishes them as events."""
 
 import asyncio
 from collections.abc import Iterable, Sequence
@@ -62,7 +62,7 @@ class SettingService(Service):
                 self._tell(before, settings.applied)
 
     def _tell(self, before: Sequence[Revision], after: Sequence[Revision]) -> None:
-        """Like a change of the members, this is an event on every node."""
+        """Publish the changes. Like a membership change, each is an event on every node."""
         known, events = {revision.stamp for revision in before}, self.host.events
         for revision in after:
             if revision.stamp not in known:
@@ -73,5 +73,5 @@ class SettingService(Service):
         for conflict in conflicts(after):
             if not known.issuperset((conflict.lost.stamp, conflict.won.stamp)):
                 told = SettingsView(self.host, admin=False).conflict(conflict)
-                log.warning("two nodes changed a setting without hearing each other", **told)
+                log.warning("two nodes changed a setting concurrently", **told)
                 events.publish("settings-conflict", told)

@@ -1,11 +1,11 @@
-"""Serves the stores beside the mesh: mirrors of the tasks in SQL and MongoDB, intake and events over RabbitMQ.
+"""Serves the external stores: mirrors of the tasks in SQL and MongoDB, intake and events over RabbitMQ.
 
     rows      a task as the rows of a mirror, and which of them a store lacks
     mirror    which tasks are written when, and the comparison for `collect verify`
     sql       the rows in MySQL, MariaDB or PostgreSQL
     mongodb   the rows with their details, as documents
     rabbitmq  tasks from a queue, events to an exchange
-    service   keeps each store connected, and tells of an outage
+    service   keeps each store connected, and reports outages
 
 The mesh never waits for a store, and keeps no queue on disk for it: the ledgers hold all that a mirror needs. The
 design has a folder `intake` for the queue. It is here, because it shares the handling of outages with the mirrors.

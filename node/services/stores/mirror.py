@@ -2,7 +2,7 @@
 
 The steward of a slot writes its tasks. It notes which tasks get new facts, and writes them soon after. It also sweeps
 a slot: it compares all its tasks with the store, and writes what differs. A sweep follows each new connection and each
-change of the steward, so it mends whatever an outage or a dead node has left out.
+change of the steward, so it repairs any gaps left by an outage or a dead node.
 
 Each row carries the version of its ledger, and the store keeps the higher one. So a steward that was frozen or cut off
 does not overwrite what its successor wrote.
@@ -28,11 +28,11 @@ from state.ledger import Change, Ledger
 from state.snapshot import batch_of
 
 PAUSE = 1.0
-"""Seconds in which changes gather."""
+"""Seconds to collect changes before writing them."""
 CHECK_EVERY = 5.0
 """Seconds between two checks of the steward of each slot."""
 PORTION = 200
-"""Rows that are made in one turn of the loop, and written together."""
+"""Rows that are built in one turn of the loop, and written together."""
 PATIENCE = 30.0
 """Seconds for the store to answer."""
 SLOTS = 16
@@ -40,7 +40,7 @@ SLOTS = 16
 PIECE = 2.0
 """Seconds of one piece of a verification."""
 TOLD = 1000
-"""Findings of one piece. The rest is counted."""
+"""Maximum findings reported per piece. The rest are only counted."""
 
 Tasks = dict[tuple[int, str], BitMap | None]
 """(slot, batch) -> the places of tasks in it; None: all."""
@@ -62,7 +62,7 @@ class Mirror:
         self._host, self._core, self._name = host, host.core, name
         self._changed: dict[tuple[int, str], BitMap] = {}
         self._claims: dict[int, Token] = {}
-        """The slots of this steward, each with the claim that its last sweep was for."""
+        """The slots that this node stewards, each with the claim under which it was last swept."""
         self._unswept: set[int] = set()
         self._busy = asyncio.Lock()
         host.core.listeners.append(self._note)
@@ -112,7 +112,7 @@ class Mirror:
         return found, None
 
     async def _verify(self, store: Store, slot: int, *, repair: bool) -> list[Finding]:
-        """A task that waits to be written is no difference: it is written now."""
+        """A task that is waiting to be written does not count as a difference; it is written now."""
         found = []
         for rows in self._portions(self._all_of([slot]), store):
             for table in store.tables:
@@ -229,7 +229,7 @@ def _places(key: str, fact: object) -> Iterable[int]:
 
 
 async def _compare(store: Store, table: str, rows: Sequence[Row]) -> list[Difference]:
-    """Runs stay in the store as history. A dead letter goes when it was delivered."""
+    """Runs stay in the store as history. A dead letter is removed once it has been delivered."""
     versions = {row.values["task"]: row.values["version"] for row in rows}
     async with asyncio.timeout(PATIENCE):
         read = await store.read(table, [*versions], ("id", "task", "version", *COMPARED[table]))

@@ -15,7 +15,7 @@ from plugins.mongodb.connection import Mongo, MongoOptions, explained
 
 DUPLICATE_KEY = 11000
 DEEPEST = 50
-"""Levels of a document. MongoDB takes 100."""
+"""Maximum nesting depth of a document. MongoDB allows 100."""
 
 
 class MongoStore:
@@ -74,7 +74,7 @@ def _document(row: Row) -> dict[str, Any]:
 
 
 def _storable(value: Any, depth: int = 0) -> Any:
-    """What MongoDB would refuse becomes JSON text. Otherwise one odd record would stop the whole mirror."""
+    """Values that MongoDB would refuse become JSON text. Otherwise one odd record would stop the whole mirror."""
     match value:
         case dict() if depth < DEEPEST and not any(key.startswith("$") or "\0" in key for key in value):
             return {key: _storable(inner, depth + 1) for key, inner in value.items()}

@@ -1,7 +1,7 @@
 """Takes tasks from a queue of RabbitMQ, and publishes the events of this node to an exchange.
 
 A message is acknowledged when its task is durable in the mesh, or when the server has confirmed its refusal. So none is
-lost. Its `message_id` is the idempotency key, so a message that is delivered again makes no second task.
+lost. Its `message_id` is the idempotency key, so a message that is delivered again does not create a second task.
 """
 
 import asyncio
@@ -70,7 +70,7 @@ class Broker:
                 f"the server has closed the connection, or {TASKS} was deleted", code="unreachable"
             )
         finally:
-            with contextlib.suppress(Exception):  # it is broken already
+            with contextlib.suppress(Exception):  # the connection is already broken
                 await rabbit.close()
 
     async def _take(self, channel: AbstractChannel, arrived: asyncio.Queue[DeliveredMessage]) -> None:
@@ -135,7 +135,7 @@ async def _watch(channel: Any) -> None:
 
 
 def _passes_soon(refused: Refused) -> bool:
-    """Whether the message should wait. It blocks those behind it, so it must not wait for the next day of a tenant."""
+    """Whether to requeue the message. It blocks those behind it, so it must not wait for a tenant's daily quota."""
     if refused.problem.status == 429 and refused.problem.errors:
         return any(item.value == "submit_rate" for item in refused.problem.errors)
     return refused.problem.status > 500 or refused.retry_after is not None
@@ -143,7 +143,7 @@ def _passes_soon(refused: Refused) -> bool:
 
 def _task(message: DeliveredMessage) -> Any:
     if len(message.body) > MAX_BODY:
-        raise refuse(413, "too-large", f"the message has more than {MAX_BODY} bytes; send one task a message")
+        raise refuse(413, "too-large", f"the message has more than {MAX_BODY} bytes; send one task at a time")
     try:
         return (parse_toml if message.header.properties.content_type == TOML else parse_json)(message.body)
     except ValueError as error:
@@ -156,7 +156,7 @@ def _key(message: DeliveredMessage) -> str:
 
 
 async def _refuse(channel: AbstractChannel, message: DeliveredMessage, problem: Problem) -> None:
-    """Publish the message again, with the problem. A rejection by the server's own means could not say why."""
+    """Republish the message with the problem attached. A plain AMQP reject could not carry the reason."""
     text, given = msgspec.json.encode(problem), message.header.properties
     if len(text) > LONGEST_PROBLEM:
         text = msgspec.json.encode(msgspec.structs.replace(problem, detail=problem.detail[:1000], errors=[]))

@@ -39,16 +39,16 @@ COMPARED = {
     LETTERS: ("attempts",),
 }
 ACTIVE = frozenset({"pending", "scheduled", "running"})
-"""These states follow each other without a fact in the ledger, so a comparison takes them for one."""
+"""These states follow each other without a fact in the ledger, so a comparison treats them as equal."""
 AHEAD = "has a version that this mesh has not reached"
 LISTED = 5000
-"""Shards or errors in one document. MongoDB takes 16 MB."""
+"""Maximum shards or errors in one document. MongoDB allows 16 MB."""
 
 Values = Mapping[str, Any]
 
 
 class Row(NamedTuple):
-    """`values`: by column. `details`: makes the further fields of a document; most rows are only compared."""
+    """`values`: by column. `details`: builds a document's extra fields on demand; most rows are only compared."""
 
     table: str
     values: Values

@@ -1,4 +1,4 @@
-"""Keeps each store of node.toml connected, and tells of an outage."""
+"""Keeps each store of node.toml connected, and reports outages."""
 
 import asyncio
 import contextlib
@@ -62,7 +62,7 @@ class Stores(Service):
                 Metric(
                     "collect_store_backlog",
                     "gauge",
-                    "Tasks or events that wait for it.",
+                    "Tasks or events waiting for the store.",
                     store.waiting,
                     labels,
                 ),

@@ -14,10 +14,10 @@ cursors.py       checks a cursor that a user sets
 write.py         waits until enough disks have a change
 read.py          reads tasks on a replica
 order.py         sorts a list
-timeline.py      tells what has happened to a task
+timeline.py      lists what has happened to a task
 failures.py      groups failed tasks by cause
 export.py        streams the published rows
-histories.py     gives out and takes in tasks with their runs, for a move or a restore
+histories.py     exports and imports tasks with their runs, for a move or a restore
 metrics.py       the numbers for Prometheus
 
 A submit goes from `routes` through `router` to `submit`, which answers from the facts that it has just written.

@@ -1,7 +1,7 @@
-"""/v1/tasks/batch: many tasks in one request, one JSON object a line.
+"""/v1/tasks/batch: many tasks in one request, one JSON object per line.
 
-Lines are checked while the body still arrives and go to the mesh in groups of 500 lines. A group's key is the
-request's key and the group's number, so the same body sent again, through any node, is the same tasks.
+Lines are checked while the body is still arriving, and go to the mesh in groups of 500. A group's key is the request's
+key plus the group's number, so resending the same body through any node yields the same tasks.
 """
 
 import asyncio
@@ -25,25 +25,25 @@ from node.spec.problems import InvalidSpec
 GROUP = 500
 """Lines: the unit in which the mesh packs and places a bulk submit."""
 MAX_BATCH = 16 * 1024 * 1024
-"""Bytes of a body. More tasks go in more requests."""
+"""Maximum bytes in a body. Send more tasks in further requests."""
 MAX_LINES = 100_000
-"""Lines of a body: the answer says something of each."""
+"""Maximum lines in a body. The answer reports on each line."""
 MAX_LINE = 256 * 1024
-"""Bytes of one line."""
+"""Maximum bytes in one line."""
 BATCH_TIMEOUT = 300.0
-"""Seconds in which a whole body must have arrived, the time that the mesh takes with it not counted."""
+"""Seconds allowed for the whole body to arrive, not counting the time that the mesh spends on it."""
 TURN = 50
 """Lines that are checked in one turn of the loop: about 2 ms."""
 IN_FLIGHT = 8
 """Groups that are being made durable while the next are checked; more would only hold memory."""
 TOGETHER = 64
-"""Submits under way within a group: each named task is one of its own, and each waits for the same disk."""
+"""Concurrent submits within a group. Each named task is a separate submit, and all wait for the same disk."""
 PASSING = frozenset({429, 503, 507})
-"""Refusals of the mesh as a whole, not of a task: they answer the request, which can be sent again."""
+"""Statuses that concern the whole mesh, not one task. They fail the request, which can be sent again."""
 
 
 class Batch:
-    """One request's lines: what became of each."""
+    """The lines of one request, and the outcome of each."""
 
     def __init__(
         self, tasks: TaskRouter, key: str, *, durability: int | None, force: bool, own: str | None = None
@@ -65,13 +65,13 @@ class Batch:
         checked: list[tuple[int, Checked]] = []
         for index, line in enumerate(lines, start):
             if index % TURN == 0:
-                await asyncio.sleep(0)  # others have a turn, however fast the body comes
+                await asyncio.sleep(0)  # yield to other work, however fast the body arrives
             if line.strip():
                 try:
                     checked.append((index, self._checker.check_line(line)))
                 except InvalidSpec as error:
                     self._reject(index, _invalid(error))
-                    await asyncio.sleep(0)  # a wrong line may take as long as TURN good ones
+                    await asyncio.sleep(0)  # an invalid line may take as long as TURN good ones
         for suffix, specs in split_group(checked):
             key = f"{self._key}/{start // GROUP}{suffix}"
             self._pending.add(asyncio.create_task(self._submit(specs, key)))
@@ -81,7 +81,7 @@ class Batch:
             await self._settle(asyncio.FIRST_COMPLETED)
 
     async def answer(self) -> BatchAnswer:
-        """What became of all lines. Raises the mesh's refusal where it took not all groups."""
+        """The outcome of all lines. Raises the mesh's refusal if it did not accept every group."""
         while self._pending:
             await self._settle(asyncio.ALL_COMPLETED)
         accepted = len(self._ids) - self._ids.count(None)
@@ -128,7 +128,7 @@ class Batch:
 
 
 def split_group(checked: Iterable[tuple[int, Checked]]) -> list[tuple[str, list[tuple[int, Checked]]]]:
-    """The submits of one group, each with a suffix for its key: one a tenant, and one for each named task."""
+    """The submits of one group, each with a suffix for its key: one per tenant, and one for each named task."""
     parts: dict[str, list[tuple[int, Checked]]] = {}
     for index, spec in checked:
         part = "" if spec.name is None else f"/{index}"
@@ -220,14 +220,16 @@ ROUTES = (
         path="/v1/tasks/batch",
         handler=create_batch,
         name="create_tasks",
-        about="Create many tasks, one JSON object a line; a wrong line does not keep back the others.",
+        about="Create many tasks, one JSON object per line. An invalid line does not block the others.",
         tag="tasks",
         role="operator",
         scope="tenant",
         parameters=(
             DURABILITY,
             Parameter(
-                "force", "Collect all again: covered ranges, and incremental tasks from their start.", bool
+                "force",
+                "Collect everything again: covered ranges, and incremental tasks from their start.",
+                bool,
             ),
             KEY,
         ),

@@ -20,10 +20,10 @@ from sharding.ids import parse
 from state.facts import Wish
 
 MAX_REPLAY = 512 << 10
-"""Bytes of the records of one replay: they travel as one fact, and no fact may be larger than 1 MiB."""
+"""Maximum bytes of records in one replay. They travel as one fact, and a fact may not exceed 1 MiB."""
 ANEW = (
-    "source, sinks, transforms, mode, incremental or the range's field have changed: the next run begins anew, without "
-    "cursor and coverage, and what it publishes takes the place of all that was collected before (upsert keeps it)"
+    "source, sinks, transforms, mode, incremental or the range's field have changed: the next run starts over, without "
+    "cursor and coverage, and what it publishes replaces everything collected before (upsert keeps it)"
 )
 WISHES = frozenset({"pause", "resume", "cancel", "delete"})
 
@@ -33,7 +33,7 @@ class Controls:
         self.core, self.reads, self.writes, self.registry = writes.core, reads, writes, registry
 
     async def control(self, arguments: dict[str, Any]) -> Any:
-        """Change one task. Answers the task as it is then."""
+        """Change one task. Returns the task after the change."""
         self.writes.check_intake()
         task = parse(arguments["id"])
         if task is not None:
@@ -153,7 +153,7 @@ class Controls:
 
 
 def _judged(reader: TaskReader, verdict: str, run: str | None) -> str:
-    """The run that is to be marked as normal, or as unusual again. By default the last run that can be."""
+    """The run to mark as normal, or as unusual again. By default the last eligible run."""
     unusual = [name for name, past in reader.work.past.recent.items() if past.anomalies]
     runs = unusual if verdict == "normal" else sorted(reader.desired.normal)
     if runs and run in (None, *runs):
@@ -164,21 +164,21 @@ def _judged(reader: TaskReader, verdict: str, run: str | None) -> str:
 
 
 def identity(spec: TaskSpec, registry: Registry) -> Any:
-    """What makes another result of it: a change of these begins a new generation."""
+    """The parts of a spec that determine its result. Changing any of them starts a new generation."""
     source = _weighty("collector", spec.source, registry)
     transforms = [_weighty("transform", table, registry) for table in spec.transform]
-    covers = None if spec.range is None else spec.range.field  # coverage speaks of its values
+    covers = None if spec.range is None else spec.range.field  # coverage refers to this field's values
     return (source, spec.sink, transforms, spec.mode, spec.incremental, covers, spec.isolated)
 
 
 def _weighty(kind: str, table: PluginTable, registry: Registry) -> PluginTable:
-    """The options of a plugin, without those that change nothing in the result."""
+    """The options of a plugin, without those that do not affect the result."""
     harmless = getattr(registry.find(kind, table["plugin"]), "harmless", ())
     return {name: value for name, value in table.items() if name not in harmless}
 
 
 def _chosen(letters: list[DeadLetterItem], details: dict[str, Any]) -> list[dict[str, Any]]:
-    """The letters to replay: those given (edited or not, only ones that are listed), or those that match."""
+    """The dead letters to replay: the given ones that are still listed, possibly edited; or else those that match."""
     listed = {letter.id: letter for letter in letters}
     if details.get("letters"):
         return [

@@ -15,7 +15,7 @@ MAX_BYTES = 256 << 10
 
 
 def state_change(reader: TaskReader, details: dict[str, Any], registry: Registry) -> dict[str, Any]:
-    """The arguments of the wish that sets the cursor. Without one the task begins anew. Raises Refused 409."""
+    """The arguments of the wish that sets the cursor. Without one the task starts over. Raises Refused 409."""
     spec = reader.effective.current
     source = registry.find("collector", spec.source["plugin"])
     if spec.mode == "full" or not getattr(source, "replays", True):
@@ -34,7 +34,7 @@ def state_change(reader: TaskReader, details: dict[str, Any], registry: Registry
     if spec.incremental is not None:
         return {**wish, "cursor": _like(cursor_of(reader.work, reader.effective.generation), cursor)}
     if not getattr(source, "continues", False):
-        raise refuse(409, "no-state", "the task has no cursor; `collect state reset` makes it begin anew")
+        raise refuse(409, "no-state", "the task has no cursor; `collect state reset` makes it start over")
     return {**wish, "cursor": cursor}
 
 
@@ -46,6 +46,6 @@ def _like(before: Any, cursor: Any) -> Any:
     if new is None or (old is not None and old[0] != new[0]):
         example = "" if old is None else f", such as {ordering.plain(before)!r}"
         raise refuse(
-            409, "cursor", f"the cursor {cursor!r:.100} is no value of the incremental field{example}"
+            409, "cursor", f"the cursor {cursor!r:.100} is not a value of the incremental field{example}"
         )
     return ordering.spell(new) if new[0] == ordering.NUMBER else cursor

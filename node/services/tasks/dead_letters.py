@@ -19,11 +19,11 @@ from sharding.ownership import NO_TOKEN, Token
 from state.facts import Letter, Letters, key_of
 
 PATIENCE = 10.0
-"""Seconds for the answer of one replica."""
+"""Seconds to wait for one replica to answer."""
 
 
 class LetterWrites:
-    """Any replica may write letters, so a shard does not wait for the successor of a dead steward."""
+    """Any replica may write dead letters, so a shard does not wait for the successor of a dead steward."""
 
     def __init__(self, host: Host) -> None:
         self._host, self._routes = host, Routes(host.core)
@@ -31,7 +31,7 @@ class LetterWrites:
         self.operations = {"letters.store": self._store, "letters.write": self._write}
 
     async def _store(self, arguments: dict[str, Any]) -> bool:
-        """A shard -> its node. False: a replica has an older version, which takes letters only from reports."""
+        """A shard -> its node. False: a replica runs an older version, which takes dead letters only from reports."""
         found = msgspec.convert(arguments["letters"], list[DeadLetter])
         job = msgspec.convert(arguments["job"], JobKey)
         lease = {"job": job, "node": self._host.core.me, "token": arguments["token"]}
@@ -50,14 +50,14 @@ class LetterWrites:
                 if isinstance(error, Refused) and error.problem.status == 501:
                     return False
                 if isinstance(error, Refused) and error.problem.status == 409:
-                    raise  # the next replica may know less, and take the letters
+                    raise  # the next replica may be out of date, and accept the dead letters
                 reason = str(error)
             else:
                 return True
         raise refuse(503, "unavailable", reason)
 
     async def _write(self, arguments: dict[str, Any]) -> None:
-        """The node of a shard -> a replica. Answered when the letters are as durable as a submit."""
+        """The node of a shard -> a replica. Answered when the dead letters are as durable as a submit."""
         job, token = msgspec.convert(arguments["job"], JobKey), msgspec.convert(arguments["token"], Token)
         reader, run = self._reads.reader(job.task), job.run
         if reader.work.finished(run):
@@ -74,9 +74,9 @@ class LetterWrites:
 
 
 def lease_is_lost(reader: TaskReader, job: JobKey, *, node: str, token: Token) -> bool:
-    """Whether the shard has ended, or its steward has leased it to another node than `node`.
+    """Whether the shard has ended, or its steward has leased it to a node other than `node`.
 
-    The token alone does not tell. A steward uses one token for all leases of a slot, and a job continues under the next
+    The token alone is not enough. A steward uses one token for all leases of a slot, and a job continues under the next
     steward. But a larger token comes from a later steward, which may have leased the shard again.
     """
     facts, run = reader.facts.runs.get(job.run), reader.live_run

@@ -1,4 +1,4 @@
-"""The published rows of a task as one stream of bytes, read where the sink's folder is, in pieces."""
+"""Streams the published rows of a task as bytes. A node that has the sink's folder reads them in pieces."""
 
 import hashlib
 import json
@@ -16,7 +16,7 @@ from plugins.files.store import FolderStore, Store
 
 PIECE = 1 << 20
 MANIFESTS = 8
-"""That are remembered, of the folders asked for last; more cost memory, fewer are read again for each piece."""
+"""How many recently used manifests are cached. More cost memory; with fewer, they are reread for each piece."""
 
 Version = tuple[int, ...]
 
@@ -38,10 +38,10 @@ class Exporter:
         self._known: dict[str, tuple[Version, Published]] = {}
 
     async def piece(self, arguments: dict[str, Any]) -> Any:
-        """`{data, next, seen}`: bytes from `[part, offset]` of the folder's manifest on; `next` null at the end.
+        """Returns `{data, next, seen}`: the bytes from `[part, offset]` of the manifest on. `next` is null at the end.
 
-        `seen`: the hash of the parts up to this one, which the next question repeats, so that the pieces are of one
-        result. `tenant`: that of an isolated task.
+        `seen`: the hash of the parts up to this one. The next request repeats it, so that all pieces come from one
+        result. `tenant`: the tenant of an isolated task.
         """
         path, file = placed(arguments["path"], arguments["plugin"])
         roots, tenant = self._roots, arguments.get("tenant")
@@ -81,7 +81,7 @@ class Exporter:
         return {"data": data, "next": None if ended else following, "seen": seen[number + 1]}
 
     def _published(self, store: Store, path: str) -> Published:
-        """What the manifest says; read once as long as it is the same file, for there are as many pieces as parts."""
+        """The manifest's content. It is cached while the file is unchanged, because every part needs a request."""
         try:
             with store.open(MANIFEST) as file:
                 version = _version(os.fstat(file.fileno()))
@@ -111,20 +111,20 @@ def _read(manifest: bytes) -> Published:
 
 
 def _behind_header(store: Store, parts: list[dict[str, Any]], number: int) -> int:
-    """Where to read a part of CSV from: one header for the whole file. All parts must have the same."""
+    """The offset at which to read a CSV part, so that the file has one header. All headers must be equal."""
     if number:
         return len(_header(store, parts[number]["file"]))
     if len({_header(store, part["file"]) for part in parts}) > 1:
         raise refuse(
             409,
             "columns-differ",
-            "the parts have different columns and make no one file; name all in the sink's option columns",
+            "the parts have different columns and cannot be joined; list all in the sink's option columns",
         )
     return 0
 
 
 def _header(store: Store, name: str) -> bytes:
-    """The first record of a CSV file, in which names may hold line ends."""
+    """The first record of a CSV file. Column names may contain line breaks."""
     with store.open(name) as file:
         header = file.readline()
         while header.count(b'"') % 2 and (line := file.readline()):
@@ -133,7 +133,7 @@ def _header(store: Store, name: str) -> bytes:
 
 
 def _check(store: Store, parts: list[dict[str, Any]], path: str) -> None:
-    """Refuse before anything is sent, where that can be known."""
+    """Refuse if a part is missing, before anything is sent."""
     lost = [part["file"] for part in parts if not store.has(part["file"])]
     if lost:
         raise refuse(

@@ -7,11 +7,11 @@ from node.schema import FailureGroup, Failures, Task
 from node.services.tasks.router import Query, TaskRouter
 
 MOST = 1000
-"""Tasks that are looked at, those that changed last."""
+"""How many of the most recently changed tasks are examined."""
 
 
 class FailureReport:
-    """Of tasks that have failed, and of scheduled tasks whose last run has."""
+    """Covers failed tasks, and scheduled tasks whose last run failed."""
 
     def __init__(self, tasks: TaskRouter) -> None:
         self._tasks = tasks

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 from node.spec.check import Checked
 
 SINCE = 2
-"""The protocol from which replicas answer for each member, and say whether they have stored a task."""
+"""The first protocol in which replicas answer for each member, and say whether they have stored a task."""
 MOST = 64
-"""Members of a group. Their answers must fit into one message."""
+"""Maximum members of a group. Their answers must fit into one message."""
 _MEMBER_KEY = re.compile(r"(group-[0-9a-f]{32})-([0-9]{1,2})")
 
 
@@ -38,7 +38,7 @@ class _Group(NamedTuple):
 
 
 def may_join(checked: Checked) -> bool:
-    """A batch stays in memory until all its tasks have ended. So a task that goes on for ever gets its own."""
+    """A batch stays in memory until all its tasks have ended. So a task that runs forever gets its own batch."""
     return checked.name is None and checked.spec.schedule is None and checked.spec.mode == "full"
 
 

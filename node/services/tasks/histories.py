@@ -1,4 +1,4 @@
-"""Gives out tasks with their history, and takes them in: for `collect move` and `collect restore`."""
+"""Exports and imports tasks with their history, for `collect move` and `collect restore`."""
 
 import asyncio
 import base64
@@ -52,7 +52,7 @@ class Histories:
 
     async def _take(self, given: TaskHistory, request: Import) -> Any:
         if (task := parse(given.task)) is None:
-            raise ValueError("this is no id of a task")
+            raise ValueError("this is not a task id")
         data = base64.b64decode(given.facts)
         history = History(task.slot, task.batch, unpacked(data))
         entry, roots = history.entry, self._host.health.roots
@@ -108,7 +108,7 @@ class Histories:
         return data
 
     async def _write(self, arguments: dict[str, Any]) -> str:
-        """Answers the `result` of `Imported`."""
+        """Returns the `result` of `Imported`."""
         self._host.health.check_intake()
         slot, batch = arguments["slot"], arguments["batch"]
         history, known = History(slot, batch, unpacked(arguments["facts"])), self._known(slot, batch)

@@ -35,12 +35,12 @@ Target = tuple[str, int]
 WITHIN = 1.0
 """Seconds; a target that takes longer is not near."""
 MEASURED_EVERY = 300.0
-"""Seconds after which a target that is still asked for is measured again: routes change seldom."""
+"""Seconds after which a target still in use is measured again. Routes seldom change."""
 MAX_TARGETS = 512
 CLEARLY = 0.8
-"""Another region is nearer when it needs less than this share of the own region's time,"""
+"""Another region is nearer when it needs less than this share of this region's time,"""
 GAIN = 0.005
-"""and at least so many seconds less."""
+"""and at least this many seconds less."""
 
 
 class LatencyProbe:
@@ -48,11 +48,11 @@ class LatencyProbe:
         self._rules = rules
 
     async def operation(self, arguments: dict[str, Any]) -> float | None:
-        """What another node asks: seconds to `host`, `port`."""
+        """For another node: the connect time to `host`, `port`, in seconds."""
         return await self.seconds(str(arguments["host"]), int(arguments["port"]))
 
     async def seconds(self, host: str, port: int) -> float | None:
-        """Of one TCP connect; None where there is none in time, or where it is not allowed."""
+        """The duration of one TCP connect; None if it fails, times out or is not allowed."""
         with contextlib.suppress(OSError, ValueError):
             async with asyncio.timeout(WITHIN):
                 return await self._measure(host, port)
@@ -77,11 +77,11 @@ class NearestRegions:
     def __init__(self, core: Core, rpc: Rpc) -> None:
         self._core, self._rpc = core, rpc
         self._known: dict[Target, tuple[str, float]] = {}
-        """The region, and until when it is good. The oldest come first."""
+        """The region, and until when it is valid. The oldest entries come first."""
         self._due: asyncio.Queue[Target] = asyncio.Queue()
 
     def region(self, target: Target) -> str:
-        """The region of this node if the target is not measured yet. Has `run` measure it when that is due."""
+        """The nearest region, or this node's if the target is not measured yet. Queues a measurement when due."""
         region, until = self._known.get(target, (self._core.config.region, float("-inf")))
         if until <= self._core.now:
             self._keep(target, region)
@@ -146,8 +146,8 @@ class HomeRegions:
         return not pauses or self.core.voters_in(region) >= PAUSE_NEEDS
 
     async def named(self, name: str, tenant: str, ask: AskSlot) -> TaskId | None:
-        """The task of this name. All regions are asked at once, for each is a long way off; the answer of the own one
-        counts first. Raises Refused where none has it and one could not say so.
+        """The task with this name. All regions are asked at once, because each is far away. This node's region takes
+        precedence. Raises Refused if no region has the task and at least one could not answer.
         """
         digest = task_digest(tenant, name)
         slot = slot_of(digest, self.core.config.slots)
@@ -176,7 +176,7 @@ class HomeRegions:
 
 
 async def _has(ask: AskSlot, task: TaskId) -> bool:
-    """Whether the task is there. Raises Refused where that is not known."""
+    """Whether the task exists. Raises Refused if that is unknown."""
     try:
         await ask(task.slot, "task", {"id": str(task)})
     except Refused as refused:
@@ -207,7 +207,7 @@ def _target(url: object) -> Target | None:
 
 
 def nearest(own: str, seconds: Mapping[str, float | None]) -> str:
-    """The region of the least time, if it is clearly less than that of the own one."""
+    """The fastest region, if it is clearly faster than `own`; otherwise `own`."""
     known = sorted((time, region) for region, time in seconds.items() if time is not None)
     if not known:
         return own

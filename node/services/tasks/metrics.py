@@ -1,6 +1,6 @@
-"""What Prometheus is told of tasks, runs and records.
+"""Prometheus metrics for tasks, runs and records.
 
-Each node tells of the tasks that it schedules. So the sum over all nodes is right for the mesh.
+Each node reports the tasks that it schedules, so the sum over all nodes is the total for the mesh.
 """
 
 from collections import Counter
@@ -20,7 +20,7 @@ RECORDS = {
 
 
 def metrics_of(tasks: Counter[tuple[str, str]], counters: RunCounters) -> Iterator[Metric]:
-    """`tasks`: (tenant, state) -> number of tasks. Zeros are told too: an alert misses a series that begins with 1."""
+    """`tasks`: (tenant, state) -> count. Zeros are reported too: an alert would miss a series that starts at 1."""
     for tenant in _tenants(tasks, counters):
         labels = {"tenant": tenant}
         for state in TASK_STATES:
@@ -37,7 +37,7 @@ def metrics_of(tasks: Counter[tuple[str, str]], counters: RunCounters) -> Iterat
 
 
 def _tenants(tasks: Counter[tuple[str, str]], counters: RunCounters) -> list[str]:
-    """Those with the most tasks first."""
+    """The tenants, those with the most tasks first."""
     sizes = Counter(dict.fromkeys(["default", *counters.tenants()], 0))
     for (tenant, _), count in tasks.items():
         sizes[tenant] += count

@@ -22,7 +22,7 @@ VALUES: dict[str, Value] = {
     "progress": _of_run("progress"),
     "rate": _of_run("rate"),
 }
-"""What a list can be sorted by -> that of a task, as plain data. A minus before the word turns the order round."""
+"""Sort key -> its value for a task given as plain data. A minus before the key reverses the order."""
 ORDERS = tuple(sign + word for word in VALUES for sign in ("", "-"))
 
 

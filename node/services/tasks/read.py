@@ -25,9 +25,9 @@ from state.ledger import Ledger
 from state.storage.archive import Row
 
 MOST_SORTED = 2000
-"""Tasks of one node that are read to sort them, a third of a second's work."""
+"""Maximum tasks that one node reads for sorting: about a third of a second's work."""
 MOST_LOOKED = 5000
-"""Tasks of one node that are looked at for that. Most may not match."""
+"""Maximum tasks that one node examines to find them. Most may not match."""
 TURN = 200
 """Tasks or batches in one turn of the loop, 8 ms at most."""
 
@@ -48,7 +48,7 @@ class TaskReads:
         return found
 
     def known(self, id_text: str) -> TaskReader:
-        """As `reader`, but a deleted task is known as well."""
+        """Like `reader`, but also finds a deleted task."""
         task = parse(id_text)
         if task is None:
             raise refuse(404, "not-found", f"{id_text!r} is not a task id")
@@ -59,7 +59,7 @@ class TaskReads:
             raise refuse(404, "not-found", f"there is no task {id_text}") from None
 
     async def belongs(self, arguments: dict[str, Any]) -> None:
-        """Raises Refused 404 for a task of another tenant, in the same words as for no task."""
+        """Raises Refused 404 for a task of another tenant, with the same message as for a missing task."""
         if self.known(arguments["id"]).entry.tenant != arguments["tenant"]:
             raise refuse(404, "not-found", f"there is no task {arguments['id']}")
 
@@ -128,11 +128,11 @@ class TaskReads:
         return {"tasks": ordered(tasks, arguments["sort"])[: arguments["limit"] + 1], "more": more}
 
     async def _find(self, arguments: dict[str, Any], most: int, looks: float) -> tuple[list[Any], bool]:
-        """At most `most` matching tasks, after a look at `looks` of them all; and whether it stopped there."""
+        """Up to `most` matching tasks among the first `looks` examined, and whether a limit stopped the search."""
         found: list[Any] = []
         for looked, task in enumerate(self._matching(arguments), 1):
             if looked % TURN == 0:
-                await asyncio.sleep(0)  # others have a turn
+                await asyncio.sleep(0)  # yield to other work
             if task is not None:
                 found.append(msgspec.to_builtins(task))
             if len(found) == most or looked == looks:
@@ -140,7 +140,7 @@ class TaskReads:
         return found, False
 
     def _matching(self, arguments: dict[str, Any]) -> Iterable[Task | None]:
-        """None for a batch or task that was looked at in vain. What moves into the archive meanwhile is read there."""
+        """Yields None for each batch or non-matching task examined. Batches archived meanwhile are read from there."""
         after = tuple(arguments["after"]) if arguments.get("after") else (-1, "", -1)
         states = frozenset(arguments.get("state") or ())
         tenant, name, last_run = (arguments.get(field) for field in ("tenant", "name", "last_run"))
@@ -167,9 +167,9 @@ class TaskReads:
                     yield from self._in_batch(found, batch, states, after, last_run)
 
     def _batches(self, slot: int) -> list[tuple[str, Row | None]]:
-        """The slot's batches by name; with the outline of its row where it is archived."""
+        """The slot's batches by name; an archived batch comes with the outline of its row."""
         archived = self.compactor.batches
-        rows = archived.outlines(slot) if slot in archived.archive.counts else []  # spares 4,096 queries
+        rows = archived.outlines(slot) if slot in archived.archive.counts else []  # saves 4,096 queries
         found: dict[str, Row | None] = {row.batch: row for row in rows}
         ledger = self.core.replicator.ledgers.get(slot)
         for batch, entry in ledger.batches.items() if ledger is not None else ():
@@ -251,7 +251,7 @@ def plain(value: Any) -> Any:
     return msgspec.to_builtins(value)
 
 
-NO_STEWARD = "its slot has no steward now: its replicas are gone or not ready; it goes on when one is back"
+NO_STEWARD = "its slot has no steward now: its replicas are gone or not ready; it continues when one is back"
 
 
 def why(needs: dict[str, Any]) -> Why:
@@ -280,7 +280,7 @@ def _about_state(task: dict[str, Any]) -> list[str]:
         next_run = f"it runs next at {task['next_run_at']}"
         return [*held, next_run, *([reason] if reason else []), *_remedy(task)]
     if state == "paused":
-        return [f"it is {reason or 'paused'}; `collect resume {task['id']}` goes on"]
+        return [f"it is {reason or 'paused'}; `collect resume {task['id']}` continues it"]
     if state in ("succeeded", "partial", "failed", "cancelled"):
         return [f"it has ended: {state}" + (f" ({reason})" if reason else ""), *_remedy(task)]
     if task["steward"] is None:
@@ -289,7 +289,7 @@ def _about_state(task: dict[str, Any]) -> list[str]:
 
 
 def _remedy(task: dict[str, Any]) -> list[str]:
-    """What brings the task on when its last run did not succeed."""
+    """How to get the task going again after its last run did not succeed."""
     ref = (task.get("tenant") == "default" and task.get("name")) or task["id"]
     state = (task.get("run") or {}).get("state", task["state"])
     if state == "partial":

@@ -40,7 +40,7 @@ class TaskRoots:
             plugin = self._registry.find("sink", str(sink["plugin"]))
             if plugin is not None and getattr(plugin.effect, "value", "") == "at least once":
                 found.append(
-                    f"sink {sink['plugin']} is at least once: a crash or a cut may repeat records in it"
+                    f"sink {sink['plugin']} is at least once: a crash or a network partition may duplicate records"
                 )
         return found
 

@@ -50,7 +50,7 @@ from sharding.slots import region_of, shown
 CALL_TIMEOUT = 3.0
 """Seconds that a replica has to answer before the next one is asked."""
 READ_TIMEOUT = 0.8
-"""The same if this node has an answer itself, which may be a second older."""
+"""The timeout instead if this node can answer itself, though its answer may be a second older."""
 
 ONLY_HOME = frozenset({"needs", "task-history"})
 """Reads that only the home region can answer."""
@@ -58,7 +58,7 @@ ONLY_HOME = frozenset({"needs", "task-history"})
 
 class Submitted(msgspec.Struct, kw_only=True):
     """`ids`: in the order of the specs. `created`: False if the tasks existed already. `tasks`: those of a single spec,
-    or of `sinks`. `key`: with it the request can be sent again.
+    or of `sinks`. `key`: the key for resending the request.
     """
 
     key: str
@@ -81,9 +81,9 @@ class Query(msgspec.Struct, kw_only=True):
 
 
 class TaskRouter:
-    """`ref` is the id of a task, a unique beginning of an id, or a name together with the tenant.
+    """`ref` is the id of a task, a unique id prefix, or a name together with the tenant.
 
-    With a `tenant`, the tasks of all other tenants do not exist.
+    With a `tenant`, the tasks of all other tenants are treated as missing.
     """
 
     def __init__(self, host: Host) -> None:
@@ -96,10 +96,10 @@ class TaskRouter:
         self._writes = TaskWrites(host.driver, host.health.check_intake)
         self._groups = GroupCommit(self._write_group)
         self.precedent: Precedent | None = None
-        """From an earlier submit, because clients tend to send like tasks in a row."""
+        """Kept from an earlier submit, because clients tend to send similar tasks in a row."""
 
     def operations(self) -> Mapping[str, Operation]:
-        """What other nodes may ask of this node."""
+        """The calls that other nodes may make to this node."""
         reads, controls = self._reads, Controls(self._reads, self._writes, self._host.registry)
         submits = Submits(reads, self._writes)
         return {
@@ -124,7 +124,7 @@ class TaskRouter:
         }
 
     def checker(self, own: str | None = None) -> SpecChecker:
-        """Checks specs by what this node and the mesh have now. `own`: the tenant of the sender's token."""
+        """Checks specs against what this node and the mesh have now. `own`: the tenant of the sender's token."""
         host = self._host
         return SpecChecker(host.registry, host.health.spec_context, tenants=host.quotas.tenants, own=own)
 
@@ -167,11 +167,11 @@ class TaskRouter:
         raise _unanswered(f"{which} live replica of slot {self._shown(slot)} answered")
 
     def _shown(self, slot: int) -> str:
-        """Without the region if it is this one."""
+        """The slot's name, without the region if it is this node's."""
         return shown(slot, self.core.config.region)
 
     def _require_compared(self) -> None:
-        """Raises Refused 503 if this node has just started: what it does not know may exist all the same."""
+        """Raises Refused 503 if this node has just started: a task that it does not know may still exist."""
         if not self._host.health.answers:
             refused = refuse(
                 503, "comparing", "this node is comparing its state with its peers; ask another one"
@@ -282,7 +282,7 @@ class TaskRouter:
         return await self._write(terms, key, self._place(terms, key, specs), reserved=len(specs), each=True)
 
     async def _find_member(self, terms: Terms, key: str, place: int, spec: bytes) -> Any:
-        """The answer to a member of the group with this key that is sent again. None if no replica knows it."""
+        """The answer to a resent member of the group with this key. None if no replica knows it."""
         (group,) = self._place(terms, key, [spec])
         task = TaskId(group.slot, group.batch, place)
         arguments = {"id": str(task), "spec": spec, "durability": terms.durability}
@@ -307,7 +307,7 @@ class TaskRouter:
         )
 
     async def _reserve(self, tenant: str, groups: Sequence[Submission]) -> int:
-        """Count the tasks against the quotas, and return their number. A request that is sent again passes for free."""
+        """Count the tasks against the quotas, and return their number. A resent request is not counted again."""
         count = sum(len(group.ids) for group in groups)
         try:
             self._host.quotas.reserve(tenant, count)
@@ -354,16 +354,16 @@ class TaskRouter:
                  list, edited or not), codes, ids, or dead_letters = True for all
         patch    priority, limits, retry
         replace  spec (canonical bytes)
-        state    cursor (JSON bytes); without it the task begins anew
+        state    cursor (JSON bytes); without it the task starts over
 
-        Answers the task as it is then; for delete, as it was.
+        Returns the task after the change; for delete, as it was before.
         """
         task = await self._id(ref, tenant)
         wanted = {"id": str(task), "action": action, "arguments": arguments, "if_match": if_match, "key": key}
         return msgspec.convert(await self.ask_slot(task.slot, "control", wanted, write=True), Task)
 
     async def control_many(self, action: str, query: Query, arguments: dict[str, Any], *, key: str) -> int:
-        """The same for all tasks that match. Returns how many were changed."""
+        """Like `control`, for all matching tasks. Returns how many were changed."""
         changed = 0
         cursor: str | None = None
         while True:
@@ -462,7 +462,7 @@ class TaskRouter:
     async def _ask_all(
         self, operation: str, query: Query, arguments: dict[str, Any], *, first: int = 0
     ) -> tuple[list[Any], list[str]]:
-        """What the nodes say of the slots from `first` on, and the slots for which no node answered."""
+        """The nodes' answers for the slots from `first` on, and the slots for which no node answered."""
         self._require_compared()
         by_node, missing = self.routes.by_node()
         base = {

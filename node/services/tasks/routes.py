@@ -76,8 +76,8 @@ from node.spec.problems import InvalidSpec
 
 
 async def create(request: web.Request) -> web.Response:
-    """201 with the task; 200 if it existed: the same key, or the same named task again. With `sinks`: a list with a
-    task for each, all of which are created, or none.
+    """201 with the task; 200 if it already exists under the same key or name. With `sinks`, the answer is a list with
+    one task per sink. Either all of them are created, or none.
     """
     check_parameters(request, "durability", "force")
     router, key = part(request, TaskRouter), given_key(request)
@@ -155,7 +155,7 @@ async def listing(request: web.Request) -> web.Response:
     query = query_of(request)
     query.sort = request.query.get("sort")
     if query.sort is not None and query.sort not in ORDERS:
-        raise bad_parameter("sort", "is no order", value=query.sort[:64], allowed=list(ORDERS))
+        raise bad_parameter("sort", "is not a sort order", value=query.sort[:64], allowed=list(ORDERS))
     page = await part(request, TaskRouter).query(query)
     if wants_lines(request):
         answer = list_answer(request, page.items)
@@ -178,18 +178,20 @@ async def read_failures(request: web.Request) -> web.Response:
 
 DURABILITY = Parameter(
     "durability",
-    "On how many disks it must lie before the answer (1 or 2); not to be had: 503.",
+    "How many disks must hold the task before the answer (1 or 2). If too few do, the answer is 503.",
     Literal[1, 2],
 )
 _STATES = "^({0})(,({0}))*$".format("|".join(TASK_STATES))
 _ORDERS = f"^-?({'|'.join(VALUES)})$"
-FORCE = Parameter("force", "Collect all again: a covered range, or an incremental task from its start.", bool)
+FORCE = Parameter(
+    "force", "Collect everything again: a covered range, or an incremental task from its start.", bool
+)
 FILTERS = (
-    Parameter("state", "Task states, with commas between.", Annotated[str, Meta(pattern=_STATES)]),
+    Parameter("state", "Task states, separated by commas.", Annotated[str, Meta(pattern=_STATES)]),
     Parameter("tenant", "The tenant."),
     Parameter(
         "name",
-        "The name of the task. `*` stands for any text, as in `feed-*`. That of a task with `sinks` finds all of them.",
+        "The task name. `*` matches any text, as in `feed-*`. The name of a task with `sinks` finds all its tasks.",
     ),
     Parameter(
         "last_run",
@@ -198,7 +200,7 @@ FILTERS = (
     ),
 )
 PAGING = (
-    Parameter("limit", "Items of a page.", Annotated[int, Meta(ge=1, le=MAX_LIMIT)]),
+    Parameter("limit", "Items per page.", Annotated[int, Meta(ge=1, le=MAX_LIMIT)]),
     Parameter("cursor", "`next` of the page before."),
 )
 
@@ -208,7 +210,7 @@ TASKS_ROUTES = (
         path="/v1/tasks",
         handler=create,
         name="create_task",
-        about="Create a task. The same named task again: 200 and a new run, unless it is incremental and not over.",
+        about="Create a task. Resubmitting a named task gives 200 and a new run, unless it is incremental and active.",
         tag="tasks",
         role="operator",
         scope="tenant",
@@ -227,7 +229,7 @@ TASKS_ROUTES = (
         path="/v1/tasks/plan",
         handler=plan,
         name="plan_task",
-        about="What a submit would do with this task, or with each of those for its `sinks`. It changes nothing.",
+        about="What a submit would do with this task, or with the task for each of its `sinks`. It changes nothing.",
         tag="tasks",
         role="operator",
         scope="tenant",
@@ -249,7 +251,7 @@ TASKS_ROUTES = (
         parameters=(
             *FILTERS,
             Parameter(
-                "sort", "By what. `-` before it turns the order round.", Annotated[str, Meta(pattern=_ORDERS)]
+                "sort", "The sort key. A leading `-` reverses it.", Annotated[str, Meta(pattern=_ORDERS)]
             ),
             *PAGING,
         ),
@@ -295,7 +297,7 @@ async def act(request: web.Request) -> web.Response:
 
 
 async def patch(request: web.Request) -> web.Response:
-    """priority, limits, retry; what the body does not name stays."""
+    """Fields that the body omits keep their values."""
     body, table = await read_table(request, PatchBody)
     return await _control(request, "patch", given(body, table))
 
@@ -309,7 +311,7 @@ async def replace(request: web.Request) -> web.Response:
 
 
 async def delete(request: web.Request) -> web.Response:
-    """Answers the task as it was."""
+    """Returns the task as it was before the deletion."""
     return await _control(request, "delete", {})
 
 
@@ -330,7 +332,7 @@ async def reset_state(request: web.Request) -> web.Response:
 
 
 class NormalBody(Section):
-    """`run`: its id; by default the last unusual run. `undo`: take the mark back."""
+    """`run`: its id; by default the last unusual run. `undo`: remove the mark."""
 
     run: str | None = None
     undo: bool = False
@@ -360,7 +362,7 @@ def _audited(task: Task | None) -> dict[str, Any] | None:
 
 
 async def act_many(request: web.Request) -> web.Response:
-    """A forgotten filter must not stop everything: without one, `all=true` says that all are meant."""
+    """Without a filter, `all=true` is required, so that a forgotten filter cannot stop everything."""
     check_parameters(request, "state", "tenant", "name", "last_run", "all")
     query = query_of(request)
     filters = (query.state, request.query.get("tenant"), query.name, query.last_run)
@@ -398,7 +400,7 @@ async def _arguments(request: web.Request, action: str) -> dict[str, Any]:
 def _act_route(
     path: str, handler: Any, name: str, about: str, answer: Any, *parameters: Parameter
 ) -> list[Route]:
-    """One operation an action: only retry has arguments."""
+    """One operation per action. Only retry has arguments."""
     return [
         Route(
             method="POST",
@@ -455,7 +457,7 @@ CONTROL_ROUTES = (
         name="mark_normal",
         body_required=False,
     ),
-    _state_route("PUT", set_state, "Move the cursor. The next run goes on from there.", StateBody),
+    _state_route("PUT", set_state, "Move the cursor. The next run continues from there.", StateBody),
     _state_route(
         "DELETE", reset_state, "Forget cursor and coverage. The next run replaces the result.", None
     ),
@@ -467,14 +469,14 @@ CONTROL_ROUTES = (
         "{action} all tasks that match the filter.",
         Told,
         *FILTERS,
-        Parameter("all", "All tasks are meant; needed where no filter is given.", bool),
+        Parameter("all", "Select all tasks. Required if no filter is given.", bool),
     ),
     *_act_route(
         "/v1/tenants/{tenant}/{action}", act_tenant, "tenant", "{action} all tasks of a tenant.", Told
     ),
     _change_route("PUT", replace, "Replace the task's spec.", NewTask),
     _change_route("PATCH", patch, "Change priority, limits or retry.", PatchBody),
-    _change_route("DELETE", delete, "Delete the task; answers it as it was.", None),
+    _change_route("DELETE", delete, "Delete the task, and return it as it was.", None),
 )
 
 
@@ -529,7 +531,7 @@ async def why(request: web.Request) -> web.StreamResponse:
 
 
 async def dead_letters(request: web.Request) -> web.StreamResponse:
-    """One page; as lines: all from the cursor on, unless a limit is given."""
+    """Returns one page. As NDJSON without a limit, returns everything from the cursor on."""
     check_parameters(request, "tenant", "limit", "cursor")
     limit = parameter_int(request, "limit", low=1, high=MAX_LIMIT)
     if wants_lines(request) and limit is None:
@@ -588,11 +590,9 @@ DETAILS_ROUTES = (
         shards,
         "The shards of a run, in the order of its plan.",
         list[Shard],
-        Parameter("run", "The run; absent: the last."),
-        Parameter("offset", "Skip so many shards.", Annotated[int, Meta(ge=0, le=1 << 31)]),
-        Parameter(
-            "limit", f"At most so many; absent: {MAX_LIMIT}.", Annotated[int, Meta(ge=1, le=MAX_LIMIT)]
-        ),
+        Parameter("run", "The run; by default the last."),
+        Parameter("offset", "Skip this many shards.", Annotated[int, Meta(ge=0, le=1 << 31)]),
+        Parameter("limit", f"Page size; by default {MAX_LIMIT}.", Annotated[int, Meta(ge=1, le=MAX_LIMIT)]),
         Parameter("by_state", "Running shards first, then failed and pending ones.", bool),
     ),
     _route(

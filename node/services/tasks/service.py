@@ -18,7 +18,7 @@ RETRY = Setting(
     "tasks.retry", Retry, Retry(), "The table `[retry]` of all tasks that change none of its defaults."
 )
 REFUSE = Setting(
-    "tasks.refuse", str, "", "Refuse submits, and give this text as the reason. Existing tasks go on."
+    "tasks.refuse", str, "", "Refuse submits, and give this text as the reason. Existing tasks continue."
 )
 
 
@@ -49,7 +49,7 @@ class Tasks(Service):
         host.settings.listen(RETRY.key, self._apply_retry)
 
     async def _create(self, arguments: dict[str, Any]) -> list[str]:
-        """Submit a task file for another service. Answers the ids when the tasks are durable."""
+        """Submit a task file for another service. Returns the ids when the tasks are durable."""
         with routes.refused_if_invalid():
             specs = self._router.checker().check_file(arguments["task"])
         return (await self._router.submit(specs, key=arguments["key"], durability=None)).ids

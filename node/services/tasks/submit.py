@@ -29,10 +29,10 @@ class Submits:
         self.core, self.reads, self.writes = writes.core, reads, writes
 
     async def submit(self, arguments: dict[str, Any]) -> Any:
-        """Create all groups of tasks in one slot, or none. The same request again changes nothing.
+        """Create all groups of tasks in one slot, or none. Repeating the request changes nothing.
 
-        Answers `{created, level, tasks}`: the number of disks, and the task of each group that is a single task.
-        With `each`, it answers all tasks of larger groups too.
+        Returns `{created, level, tasks}`: the number of disks, and the task of each group that is a single task.
+        With `each`, it returns all tasks of larger groups too.
         """
         self.writes.check_intake()
         submissions = msgspec.convert(arguments["submissions"], list[Submission], builtin_types=(bytes,))
@@ -57,7 +57,7 @@ class Submits:
         return {"created": created or bool(new), "level": level, "tasks": tasks}
 
     async def submitted(self, arguments: dict[str, Any]) -> Any:
-        """The answer of `submit` for one task of a batch that is sent again. Raises Refused 404 if it is unknown."""
+        """The answer of `submit` for one task of a resent batch. Raises Refused 404 if the task is unknown."""
         reader = self.reads.known(arguments["id"])
         if reader.raw != arguments["spec"]:
             raise _key_reused()
@@ -66,14 +66,14 @@ class Submits:
         return {"created": False, "level": level, "tasks": [task]}
 
     async def stored(self, arguments: dict[str, Any]) -> bool:
-        """Answers when this disk has the tasks. Raises Refused if one of them is unknown, or the disk refuses."""
+        """Returns once this disk has the tasks. Raises Refused if one of them is unknown, or the write fails."""
         for task in arguments["ids"]:
             self.reads.known(task)
         await self.writes.write(arguments["slot"], [])  # it is durable only after all earlier writes
         return True
 
     async def _write(self, submissions: list[Submission], facts: list[FactOf], durability: int | None) -> int:
-        """The number of disks that have the tasks. Without facts they were there already."""
+        """The number of disks that have the tasks. No facts means that the tasks already existed."""
         slot = submissions[0].slot
         if facts:
             return await self.writes.write(slot, facts, durability=durability)
@@ -104,7 +104,7 @@ class Submits:
         )
 
     def _check_name(self, submission: Submission, tenant: str) -> None:
-        """A name stands for one task, or for those of its `sinks`. Raises Refused if it would stand for both."""
+        """A name stands for one task, or for the tasks of its `sinks`. Raises Refused if it would stand for both."""
         if submission.name is None:
             return
         slot, (name, several, _) = submission.slot, submission.name.partition(".")
@@ -138,11 +138,11 @@ class Submits:
         if not deleted and without_range(spec) != without_range(submitted):
             raise _differs(submission, spec, submitted)
         if repeated and deleted:
-            # The request was under way for long: a frozen node answers what it had received.
+            # The request was delayed: a node that was frozen still answers what it had received.
             detail = (
-                f"task {submission.name}, which this request (Idempotency-Key) made, has been deleted since"
+                f"task {submission.name}, created by this request (Idempotency-Key), has since been deleted"
             )
-            raise refuse(409, "deleted", f"{detail}; to make it anew, use another key")
+            raise refuse(409, "deleted", f"{detail}; to create it again, use another key")
         force = arguments["force"]
         anew = spec.mode == "incremental" and not deleted and force
         if repeated or (not deleted and goes_on(spec, reader.state()[0], force=force)):
@@ -179,14 +179,14 @@ def _key_reused() -> Refused:
 
 
 def name_taken(name: str, *, several: bool) -> Refused:
-    """`several`: the new task has `sinks`, the known one has not."""
+    """`several`: the new task has `sinks`, and the existing one does not."""
     detail = f"task {name} exists, with {'one sink' if several else 'several sinks'}"
     remedy = f"use another name, or `collect delete {name}` first, which keeps its rows"
     return refuse(409, "name-taken", f"{detail}; {remedy}")
 
 
 def goes_on(spec: TaskSpec, state: str, *, force: bool) -> bool:
-    """Whether a known task needs no new run when it is submitted again: it collects by itself what is new."""
+    """Whether a resubmitted task needs no new run, because it collects new data automatically."""
     return spec.mode == "incremental" and not force and state not in TERMINAL
 
 

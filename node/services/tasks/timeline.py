@@ -14,7 +14,7 @@ from state import merge
 
 MOST = 200
 PLUGINS = ("/source", "/sink", "/transform")
-"""Their values are not told: an earlier spec may have held a password."""
+"""Values in these sections are not shown: an earlier spec may have held a password."""
 WISHES = {
     "pause": "paused",
     "resume": "resumed",

@@ -25,7 +25,7 @@ from node.spec.check import Checked
 from node.spec.destination import destinations
 
 AT_ONCE = 2
-"""Trials of one tenant on one node."""
+"""Maximum concurrent trials per tenant on one node."""
 STUCK = 4 * WITHIN
 """Seconds after which the worker is killed."""
 
@@ -79,8 +79,8 @@ class Trials:
 
 
 async def try_task(request: web.Request) -> web.Response:
-    """At most 5 records with 100 fields, within 15 seconds. Each value is a text of at most 200 characters. A queue is
-    not read.
+    """Returns at most 5 records of up to 100 fields, within 15 seconds. Each value is text of at most 200 characters.
+    Queues are not read.
     """
     check_parameters(request)
     value = decode_task(request, await read_body(request))

@@ -1,4 +1,4 @@
-"""What submits and changes of tasks share: facts are written, and acknowledged when enough disks have them."""
+"""Writes the facts of submits and task changes, and acknowledges them once enough disks have them."""
 
 from typing import Any
 

@@ -22,7 +22,7 @@ class DailyCounts:
     def __init__(self, path: Path) -> None:
         self._path, self._day, self._counts = path, 0, Counts()
         self._changed = False
-        with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):  # the day then begins anew
+        with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):  # the counts then start at 0
             _, self._day, self._counts = msgspec.json.decode(path.read_bytes(), type=tuple[int, int, Counts])
 
     def today(self) -> int:

@@ -1,15 +1,15 @@
 """Divides a number of running jobs among the nodes that schedule them.
 
-Every node computes the same portions from the same answers. Answers differ in age, so a node first tells the others of
-its portion. It then uses only as much of it as the others have left. While all nodes reach each other, the sum of the
-running jobs therefore stays within the quota.
+Every node computes the same portions from the same answers. Answers differ in age, so a node first announces its
+portion to the others. It then uses only as much of it as the others have left. While all nodes reach each other, the
+sum of the running jobs therefore stays within the quota.
 """
 
 from collections.abc import Sequence
 
 
 def portions(quota: int, running: Sequence[int], waits: Sequence[bool], *, turn: int) -> list[int]:
-    """One for each node. Nodes without waiting work keep what they run. The others share the rest evenly.
+    """One portion per node. Nodes without waiting work keep what they run. The others share the rest evenly.
 
     If no work waits, all share the rest, so that new work starts at once. `turn` decides which node gets the remainder.
     """

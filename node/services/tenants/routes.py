@@ -33,7 +33,7 @@ async def create(request: web.Request) -> web.Response:
 
 
 async def change(request: web.Request) -> web.Response:
-    """Keys that the body does not name stay. null removes a quota."""
+    """Keys that the body omits keep their values. null removes a quota."""
     tenants, name, table = part(request, Tenants), _name(request), await _table(request)
     before = tenants.policy(name)
     tenant = await tenants.change(name, table, who=request[CALLER].name)

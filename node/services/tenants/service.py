@@ -19,9 +19,9 @@ from node.services.tenants.usage import Usage
 from node.spec.isolation import DEFAULT, own_folder
 
 EVERY = 0.5
-"""Seconds between two counts of a small mesh. Nodes ask each other only while some tenant has a quota."""
+"""Seconds between counts in a small mesh. Nodes ask each other only while some tenant has a quota."""
 CALLS = 20
-"""Nodes that this node asks in a second, at most."""
+"""Maximum nodes that this node asks per second."""
 DISK_EVERY = 5.0
 DISK_SHARE = 0.02
 """Measuring folders takes at most this share of the time."""
@@ -71,7 +71,7 @@ class TenantService(Service):
             if quota not in ("running", "submit_rate"):  # they only slow the tenant down
                 share = self.host.quotas.used[name][quota] / limit if limit else 1.0
                 fullest[name] = max(share, fullest.get(name, 0.0))
-        about = "How full the fullest quota of the tenant is in the whole mesh."
+        about = "The used share of the tenant's fullest quota, across the mesh."
         return [
             Metric("collect_quota_used_ratio", "gauge", about, share, {"tenant": name})
             for name, share in fullest.items()

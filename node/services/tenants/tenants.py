@@ -52,7 +52,7 @@ class Tenants:
         return await self._store(name, given, who)
 
     async def change(self, name: str, given: dict[str, Any], *, who: str) -> Tenant:
-        """None returns a key to its default. Raises Refused 404, 422."""
+        """None resets a key to its default. Raises Refused 404, 422."""
         return await self._store(name, msgspec.to_builtins(self.policy(name)) | given, who)
 
     async def _store(self, name: str, given: dict[str, Any], who: str) -> Tenant:

@@ -1,4 +1,4 @@
-"""Asks all live nodes what each tenant uses, and tells the quotas and the scheduler of this node."""
+"""Asks all live nodes what each tenant uses, and updates this node's quotas and scheduler."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ TURN = 5.0
 
 
 class Use(msgspec.Struct, kw_only=True):
-    """Of one tenant on one node. `kept`: its tasks in any state. `portion`: the jobs that the node wants to run."""
+    """One tenant's use of one node. `kept`: its tasks in any state. `portion`: the jobs that the node wants to run."""
 
     tasks: int = 0
     kept: int = 0
@@ -47,7 +47,7 @@ class NodeUse(msgspec.Struct):
 
 
 class Usage:
-    """`answers`: the last one of each live node."""
+    """`answers`: the last answer of each live node."""
 
     def __init__(self, host: Host) -> None:
         self._host, self._quotas, self._table = host, host.quotas, host.core.table
@@ -105,7 +105,7 @@ class Usage:
     # ---- the mesh
 
     async def refresh(self) -> None:
-        """A live node that does not answer counts as it did before, and all nodes keep their portions."""
+        """Ask all live nodes. If one does not answer, its last answer counts, and all nodes keep their portions."""
         async with self._asking:
             answers = await self._host.rpc.call_all(self._host.core.ownership.live(), "tenant-use", {})
             for node, answer in answers.items():

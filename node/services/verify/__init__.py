@@ -1,6 +1,6 @@
-"""`collect verify` checks that the mesh still holds what was written. `--repair` mends what it can.
+"""`collect verify` checks that the mesh still holds what was written. `--repair` fixes what it can.
 
-- `logs`: reads each record of the log again. A repair writes the slots of a damaged file anew from memory.
+- `logs`: reads each record of the log again. A repair rewrites the slots of a damaged file from memory.
 - `archives`: reads each row of the archive again. A repair takes a damaged or missing row from another replica.
 - `outputs`: compares published files with their manifest. A repair writes the manifest again. The user decides whether
   lost rows are collected again.
@@ -9,6 +9,6 @@
 - `verifier`: asks all nodes, and reports line by line. It also has each steward compare its tasks with the mirrors of
   `node.services.stores`.
 
-Each question covers a small piece, so a busy node goes on with its work. If a slot changes during its check, it is
+Each request covers a small piece, so a busy node can keep working. If a slot changes during its check, it is
 checked again. The report names everything that could not be checked, such as a node that does not answer.
 """

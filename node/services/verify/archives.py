@@ -1,9 +1,9 @@
-"""This node's archive read again, and rows that are damaged or gone taken from the replicas that have them sound.
+"""Rereads this node's archive, and restores damaged or missing rows from replicas that have them intact.
 
-A base is in memory as well: it is written again from there. A row is not, and is asked for at all other replicas of its
-slot; where none has it, it is told. A row that another replica has archived, and of which this one
-knows nothing, is gone, unless its retention may have ended here. A node mends by itself a row that it finds
-damaged when it is asked for it.
+A base is also in memory, so it is rewritten from there. A row is not, so it is requested from all other replicas of its
+slot. If none has it, the loss is reported. A row counts as missing if another replica has archived it and this node
+does not know it, unless its retention may have ended here. If a node finds a damaged row while serving a request, it
+repairs the row automatically.
 """
 
 import asyncio
@@ -29,17 +29,17 @@ from state.storage.check import BASE, audit
 log = get_logger(__name__)
 
 SLICE = 200
-"""Rows of one answer; of 500 tasks each, about 20 ms of reading."""
+"""Rows per answer. At 500 tasks each, that is about 20 ms of reading."""
 MARGIN = 3600.0
-"""Seconds before the end of a row's retention in which it may be gone already: by another clock, or on the way."""
+"""Seconds before its retention ends in which a row may already be gone, due to clock skew or delays."""
 PAUSE = 60.0
-"""Seconds until a row that could not be mended is tried again by itself."""
+"""Seconds before a failed automatic repair of a row may be retried."""
 
 Ask = Callable[[NodeId, str, dict[str, Any]], Awaitable[Any]]
 
 
 class ArchiveCheck:
-    """`ask`: another node's operation. Raises NoAnswer, Refused."""
+    """`ask`: calls an operation on another node. Raises NoAnswer, Refused."""
 
     def __init__(self, core: Core, driver: CoreDriver, ask: Ask) -> None:
         self._core, self._driver, self._ask = core, driver, ask
@@ -66,7 +66,7 @@ class ArchiveCheck:
             known = [name for name, entry in ledger.batches.items() if entry.parts]
             rows = [
                 (row.batch, None if row.lasting else row.ended_ms)
-                for row in compactor.batches.archive.outlines(slot, known.append)  # damaged is not gone
+                for row in compactor.batches.archive.outlines(slot, known.append)  # damaged is not missing
             ]
             found[slot] = [since, rows, known]
             await asyncio.sleep(0)
@@ -75,7 +75,7 @@ class ArchiveCheck:
     async def row(self, arguments: dict[str, Any]) -> Any:
         """The row of an archived batch, with the facts that came after it was archived.
 
-        None: this node has no sound row.
+        None: this node has no intact row.
         """
         slot, batch = arguments["slot"], arguments["batch"]
         ledger = self._core.replicator.ledgers.get(slot)
@@ -90,7 +90,7 @@ class ArchiveCheck:
         return None if row is None else encoded(row)
 
     async def mend(self, arguments: dict[str, Any]) -> Any:
-        """`{mended}`: whether what was damaged there is sound now."""
+        """`{mended}`: whether the damaged row or base is intact now."""
         slot, batch = arguments["slot"], arguments["batch"]
         mended = slot >= 0 and (self._compact(slot) if batch == BASE else await self._fetch(slot, batch))
         if mended:
@@ -99,7 +99,7 @@ class ArchiveCheck:
         return {"mended": mended}
 
     def heal(self, slot: int, batch: str) -> None:
-        """Mend a row by itself, in the background."""
+        """Repair a row automatically, in the background."""
         if (slot, batch) not in self._healing:
             self._healing.add((slot, batch))
             self._driver.spawn(self._heal(slot, batch))
@@ -119,7 +119,7 @@ class ArchiveCheck:
         return True
 
     async def _fetch(self, slot: int, batch: str) -> bool:
-        """What all others have of it: one alone may have an older one. With ours, which may be folded anew by then."""
+        """Merge the copies of all other replicas, as any one may be stale. Add ours, which may have been refolded."""
         found = list[Row]()
         for node in self._core.ownership.placement.owners(slot):
             if node == self._core.me or node not in self._core.ownership.live():

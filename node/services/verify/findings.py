@@ -1,7 +1,4 @@
-"""Describes each finding, and its remedy. Pure.
-
-Whether replicas agree. Pure.
-"""
+"""Decides whether replicas agree, and describes each finding and its remedy. Pure."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -11,7 +8,7 @@ from sharding.slots import LOCAL, shown
 from state.storage.archive import REMEDY
 
 AGAIN = {
-    "range": "submit it again with --force: the range is collected anew",
+    "range": "submit it again with --force: the range is collected again",
     "full": "submit it again: a new run replaces the result",
     "incremental": "delete the task and submit it again: rows before its cursor are not read otherwise",
 }
@@ -27,8 +24,8 @@ def unchecked(node: str, error: Exception) -> Finding:
 
 
 def uncompared(node: str, slots: int, error: Exception) -> Finding:
-    """`slots`: of how many the node did not answer."""
-    what = f"was not compared in {slots} slots, for it could not be asked: {error}"
+    """`slots`: the number of slots for which the node did not answer."""
+    what = f"was not compared in {slots} slots, because it could not be asked: {error}"
     return Finding(kind="unchecked", node=node, what=what)
 
 
@@ -39,7 +36,7 @@ def of_log(
     damaged: Sequence[Sequence[Any]],
     mended: dict[str, Any] | None,
 ) -> list[Finding]:
-    """The findings in one log file: `wounds` are bytes that do not check, `damaged` envelopes that cannot be read."""
+    """The findings in one log file. `wounds`: byte ranges that fail their check. `damaged`: unreadable envelopes."""
     repaired = mended is not None and bool(mended["gone"])
     remedy = "" if repaired else "collect verify --repair" if mended is None else STAYS
     found = []
@@ -100,8 +97,8 @@ def of_gap(node: str, behind: Sequence[Any]) -> Finding:
         kind="log",
         node=node,
         slot=shown(slot, LOCAL),
-        what=f"{waiting} envelopes of {author} from {first} on are on the disk and not applied: one before is lost",
-        remedy="start the nodes that are down, one of them may have it; else submit again what was accepted then",
+        what=f"{waiting} envelopes of {author} from {first} on are on the disk and not applied: an earlier one is lost",
+        remedy="start the nodes that are down, one of them may have it; otherwise resubmit the tasks from that time",
     )
 
 
@@ -110,7 +107,7 @@ def of_folder(task: dict[str, Any], node: str, answer: dict[str, Any]) -> list[F
     again = AGAIN.get(task["mode"], AGAIN["full"])
     written = {run: task["written"][run] for run in answer["runs"] if run in task["written"]}
     if not written and not answer["runs"] and not any(task["written"].values()):
-        return []  # nothing was ever to be published
+        return []  # there was never anything to publish
     found = [
         Finding(
             kind=kind, node=node, task=task["id"], file=f"{answer['folder']}/{file}".rstrip("/"), what=what,
@@ -152,14 +149,15 @@ Heads = Mapping[str, int]
 """author -> sequence"""
 
 Batches = tuple[int, Sequence[tuple[str, int | None]], Sequence[str]]
-"""(since, archived, alive) of a slot on one node: an archived batch with the time of its end in ms, None where it
-stays; what ended after `since` is still kept."""
+"""(since, archived, alive) of a slot on one node. Each archived batch has its end time in ms, or None if it is kept
+forever. Batches that ended after `since` are still kept.
+"""
 
 NOTHING: View = (b"", b"")
 
 
 def unequal(views: Mapping[str, Mapping[int, View]], replicas: Callable[[int], Sequence[str]]) -> list[int]:
-    """The slots on whose content their replicas, as far as they answered, do not agree."""
+    """The slots whose content differs among the replicas that answered."""
     slots = {slot for held in views.values() for slot in held}
     return sorted(
         slot
@@ -180,7 +178,7 @@ def most(heads: Iterable[Heads]) -> dict[str, int]:
 def gone(
     views: Mapping[str, Mapping[int, Batches]], replicas: Callable[[int], Sequence[str]]
 ) -> dict[tuple[int, str, str], str]:
-    """`(slot, node, batch)` of what a replica does not know, though it should -> a replica that has it archived."""
+    """`(slot, node, batch)` for each batch that a replica should know but does not -> a replica that archived it."""
     found = {}
     for slot in sorted({slot for held in views.values() for slot in held}):
         owners = {node: views[node][slot] for node in replicas(slot) if slot in views.get(node, {})}
@@ -211,7 +209,7 @@ def behind(slot: int, known: Heads, now: Mapping[str, Heads]) -> list[Finding]:
 
 
 def diverged(slot: int, views: Mapping[str, View]) -> list[Finding]:
-    """Nodes with the same heads and other content."""
+    """Nodes with the same heads and different content."""
     found = []
     for heads in sorted({view[0] for view in views.values()}):
         contents = {node: view[1] for node, view in views.items() if view[0] == heads}

@@ -1,14 +1,13 @@
-"""This node's log against its memory: every record is read from the disk again, a little at a time.
+"""Checks this node's log against its memory, and repairs damaged log files.
 
-Doing without a damaged log file.
+The check rereads every record from disk, a little at a time.
 
-What a node applied is in its memory, sound, whatever became of the bytes in its log. So the slots of which anything
-lies in the damaged file are folded: their bases are made durable, and the file is put aside, or
-let go with those before it.
-A crash at any moment leaves the file, or the bases that stand for it. Where a slot cannot be folded now (an archived
-batch is awaited), the file stays and the next attempt may do it.
+Everything that a node has applied is intact in its memory, whatever happened to its log. So a repair folds every slot
+that has data in the damaged file and makes their bases durable. The file is then set aside, or dropped along with the
+files before it. A crash at any moment leaves either the file or the bases that replace it. If a slot is waiting for an
+archived batch, it cannot be folded yet: the file stays, and the next attempt may succeed.
 
-A node mends by itself the file in which it finds damage when it wants to send an envelope from it.
+If a node finds damage while reading an envelope to send, it repairs that file automatically.
 """
 
 import asyncio
@@ -24,9 +23,9 @@ from state.storage.check import numbers, scrub
 from state.storage.log import Damaged, Location
 
 SLICE = 2000
-"""Envelopes of one answer; about 20 ms of reading."""
+"""Envelopes per answer; about 20 ms of reading."""
 BREATH = 0.002
-"""Seconds between two runs of records: the loop's thread has the interpreter meanwhile."""
+"""Seconds to pause between runs of records, so that the event loop's thread gets the interpreter."""
 
 
 Entry = tuple[int, str, int, Location]
@@ -74,16 +73,16 @@ class DiskCheck:
         return size, damaged
 
     def _check_envelope(self, slot: int, author: str, seq: int, place: Location) -> tuple[int, str]:
-        """How many bytes lie there, and what is wrong with them."""
+        """The size of the envelope at `place` in bytes, and what is wrong with it."""
         try:
             data = self._driver.storage.log.read(place)
             item = envelope.decode(data)
         except FileNotFoundError:
-            return 0, ""  # folded meanwhile: the file was let go
+            return 0, ""  # folded meanwhile: the file was removed
         except (Damaged, BadEnvelope, OSError) as error:
             return 0, str(error)
         other = (item.slot, item.author, item.seq) != (slot, author, seq)
-        return len(data), "another envelope lies there" if other else ""
+        return len(data), "a different envelope is stored there" if other else ""
 
 
 log = get_logger(__name__)
@@ -91,7 +90,7 @@ log = get_logger(__name__)
 
 ATTEMPTS = 4
 PAUSE = 1.5
-"""Seconds between two: archived batches that a slot waits for are looked up every second."""
+"""Seconds between attempts. Archived batches that a slot waits for are looked up every second."""
 
 
 class Mender:
@@ -101,7 +100,7 @@ class Mender:
         self._tried: set[int] = set()
 
     def heal(self, number: int) -> None:
-        """Mend a file in which something could not be read; once by itself, then when asked to."""
+        """Repair a file that had a read error. This happens automatically once, and after that only on request."""
         if number not in self._tried:
             self._tried.add(number)
             self._driver.spawn(self._heal(number))
@@ -124,7 +123,7 @@ class Mender:
         return {"folded": folded, "gone": gone}
 
     async def _leave(self, number: int) -> int:
-        """Nothing is added to the file any more, and nothing in it needed; how many slots were folded."""
+        """Stop appending to the file, and fold the slots that need it. Returns how many were folded."""
         driver = self._driver
         await self._on_log_thread(lambda: driver.storage.log.leave(number))
         slots = await asyncio.to_thread(driver.storage.places.slots_in, number)
@@ -136,7 +135,7 @@ class Mender:
         return len(slots)
 
     async def _retire(self, number: int) -> bool:
-        """Put the file aside, if nothing in it is needed; the log may have let go of it already."""
+        """Set the file aside if nothing in it is needed. The log may have dropped it already."""
         driver = self._driver
         await self._on_log_thread(lambda: None)  # what was stored is durable now, and the places are trimmed
         if number in driver.storage.awaited_files() or driver.storage.places.slots_in(number):
@@ -145,7 +144,7 @@ class Mender:
         return number not in driver.storage.log.files()
 
     async def _on_log_thread(self, work: Any) -> None:
-        """On the log's thread, after all that was given to it before."""
+        """Run `work` on the log's thread, after everything queued there before."""
         done = asyncio.Event()
         self._driver.storage.run_on_log_thread(work, done.set)
         await done.wait()

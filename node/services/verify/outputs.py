@@ -1,6 +1,6 @@
-"""The published folder of a file sink against its manifest, and the manifest against the commit records.
+"""Checks the published folder of a file sink against its manifest, and the manifest against the commit records.
 
-What one node answers about what it holds, a piece at a time.
+Also answers the verifier's requests about this node's slots and tasks, a piece at a time.
 """
 
 import asyncio
@@ -76,7 +76,7 @@ def check(store: Store, task: str, *, deep: bool, repair: bool) -> dict[str, Any
 
 
 def _manifest(store: Store, task: str) -> tuple[dict[str, Any], list[Problem]]:
-    """The manifest, empty where it cannot be read, and whether it is what the commit records say."""
+    """The manifest, empty if it cannot be read, and any problems found in comparing it with the commit records."""
     try:
         content = store.read(MANIFEST)
         if content is None:
@@ -158,7 +158,7 @@ def _extra(store: Store, named: set[str]) -> list[Problem]:
 
 
 def _visible(store: Store, folder: str) -> Iterator[str]:
-    """The files in a folder and in its partitions that a reader would take for results."""
+    """The files in a folder and in its partitions that a reader would treat as results."""
     yield from (f"{folder}{name}" for name in store.files(folder) if name[0] not in "._")
     for inner in store.folders(folder):
         if inner[0] not in "._":
@@ -166,7 +166,7 @@ def _visible(store: Store, folder: str) -> Iterator[str]:
 
 
 PAGE = 100
-"""Tasks of one answer."""
+"""Tasks per answer."""
 TURN = 2000
 """Specs that are looked at in one turn of the loop."""
 OVER = frozenset({"succeeded", "partial", "scheduled"})
@@ -193,7 +193,7 @@ class Answers:
         return {slot: dict(ledgers[slot].heads) if slot in ledgers else {} for slot in arguments["slots"]}
 
     async def tasks(self, arguments: dict[str, Any]) -> Any:
-        """`{next, tasks}`: tasks of these slots that have ended a run into a file sink, after a place."""
+        """`{next, tasks}`: this page of the tasks in these slots that have finished a run into a file sink."""
         after = tuple(arguments["after"])
         found: list[Any] = []
         seen = 0
@@ -212,7 +212,7 @@ class Answers:
         return {"next": None, "tasks": found}
 
     def _batches(self, slots: list[int], after: tuple[Any, ...]) -> Iterator[tuple[Ledger, str]]:
-        """Alive and archived, from a place on."""
+        """The live and archived batches, from `after` on."""
         compactor = self._driver.compactor
         for slot in sorted(slots):
             alive = self._core.replicator.ledgers.get(slot)
@@ -265,14 +265,14 @@ class Answers:
 
 
 def _folder_of(sink: PluginTable, spec: TaskSpec) -> str:
-    """As a path in the roots of the node."""
+    """The sink's folder, as a path in the node's roots."""
     path = placed(sink["path"], sink["plugin"])[0]
     root, relative = split(path)
     return f"{own_folder(spec.tenant)}/{relative}" if spec.isolated and root == DEFAULT else path
 
 
 def _written(reader: TaskReader) -> dict[str, int]:
-    """run -> records that the ledger counts, of the runs whose count stands for what was published.
+    """Run -> the ledger's record count, for the runs whose count should match what was published.
 
     Pruned runs count together, under an empty name.
     """

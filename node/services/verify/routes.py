@@ -1,4 +1,4 @@
-"""/v1/verify: whether what the mesh holds is what was written."""
+"""/v1/verify: checks that the mesh still holds what was written."""
 
 from collections.abc import AsyncIterator
 
@@ -12,7 +12,7 @@ from node.services.verify.verifier import Verifier
 
 
 async def verify(request: web.Request) -> web.StreamResponse:
-    """Lines as they come: progress, findings, and the summary last; a stream without one broke off."""
+    """Streams lines of progress and findings, and finally the summary. A stream without a summary was interrupted."""
     check_parameters(request, "repair", "deep")
     await read_table(request, Nothing)
     return await stream_answer(request, _lines(request), NDJSON)
@@ -30,13 +30,13 @@ ROUTES = (
         path="/v1/verify",
         handler=verify,
         name="verify",
-        about="Compare logs, replicas and published results of the whole mesh, and repair what can be.",
+        about="Compare logs, replicas and published results of the whole mesh, and repair what it can.",
         tag="mesh",
         role="operator",
         parameters=(
             Parameter(
                 "repair",
-                "Mend damaged logs from the other replicas, and manifests from commit records.",
+                "Repair logs from memory, archives from other replicas, and manifests from commit records.",
                 bool,
             ),
             Parameter("deep", "Read every published file and compare its sha256.", bool),

@@ -1,4 +1,4 @@
-"""Checks whether what the mesh holds is what was written, and repairs it."""
+"""Checks that the mesh still holds what was written, and repairs it."""
 
 from node.config.stores import MIRRORS
 from node.service import Host, Service

@@ -1,4 +1,4 @@
-"""One verification of the whole mesh: asks every live node, piece by piece, and tells what it finds."""
+"""One verification of the whole mesh: asks every live node, piece by piece, and reports what it finds."""
 
 import asyncio
 import contextlib
@@ -32,10 +32,10 @@ from sharding.slots import slot_in
 TIMEOUT = 60.0
 """Seconds for one piece; the largest is a log file of 64 MiB, or one folder's parts with their sha256."""
 SLOTS = 256
-"""Slots of one question."""
+"""Slots per request."""
 ROUNDS = 10
 PAUSE = 0.5
-"""A slot that is unequal is looked at so often, so many seconds apart, before it is called different."""
+"""A slot that differs is checked `ROUNDS` times, `PAUSE` seconds apart, before it is reported."""
 
 
 class Verifier:
@@ -56,7 +56,7 @@ class Verifier:
         self.routes = Routes(core)
 
     def operations(self) -> dict[str, Callable[[dict[str, Any]], Awaitable[Any]]]:
-        """What other nodes may ask of this one."""
+        """The calls that other nodes may make to this node."""
         return {
             "verify-log": self._check.log, "verify-files": self._check.files, "verify-behind": self._check.behind,
             "verify-slots": self._answers.slots, "verify-heads": self._answers.heads,
@@ -81,8 +81,8 @@ class Verifier:
 
 
 class _Verification:
-    """`left`: nodes that do not answer, or cannot; asked nothing more. `silent`: who gave no answer about which slots
-    in the stage that is under way, and why.
+    """`left`: nodes that did not or could not answer, and are not asked again. `silent`: for the current stage, the
+    slots for which each node gave no answer, and why.
     """
 
     def __init__(self, verifier: Verifier, core: Core, *, repair: bool, deep: bool) -> None:
@@ -149,7 +149,7 @@ class _Verification:
             yield VerifyLine(stage="logs", finding=of_gap(node, behind))
 
     def _pieces(self) -> list[range]:
-        """The slots of all regions, as many as one question is about."""
+        """The slots of all regions, split into one range per request."""
         slots = self._core.config.slots
         return [
             range(slot_in(region, first), slot_in(region, min(first + SLOTS, slots)))
@@ -205,7 +205,7 @@ class _Verification:
         for done, piece in enumerate(pieces):
             gone |= await self._gone(piece)
             yield VerifyLine(stage="batches", done=done, total=len(pieces))
-        for _ in range(ROUNDS if gone else 0):  # what is on its way is given time
+        for _ in range(ROUNDS if gone else 0):  # allow time for data in transit
             await asyncio.sleep(PAUSE)
             again = [
                 await self._gone(range(slot, slot + 1)) for slot in sorted({slot for slot, _, _ in gone})
@@ -245,7 +245,7 @@ class _Verification:
         }
 
     async def _all(self, operation: str, slots: range, arguments: dict[str, Any]) -> dict[NodeId, Any]:
-        """The answers about these slots of the nodes that give one."""
+        """The answers about these slots, from the nodes that respond."""
 
         async def ask(node: NodeId) -> Any:
             try:
@@ -259,7 +259,7 @@ class _Verification:
         return {node: answer for node, answer in zip(nodes, answers, strict=True) if answer is not None}
 
     async def _look_closer(self, slot: int) -> list[Finding]:
-        """Unequal for good? What moves is given time; what was known at first has to be everywhere at last."""
+        """Check whether a difference persists. Writes in transit get time, but all known at the start must arrive."""
         known = findings.most((await self._heads(slot)).values())
         views: dict[str, findings.View] = {}
         for _ in range(ROUNDS):
@@ -332,7 +332,7 @@ class _Verification:
         return found
 
     async def _folder(self, task: dict[str, Any], path: str) -> list[Finding]:
-        """Asked twice where something is wrong: a run may just be published."""
+        """Check a folder. If something is wrong, check it again, because a run may be publishing right now."""
         node = next((node for node in task["nodes"] if node not in self._left), None)
         if node is None:
             what = f"no live node that answers can reach its folder {path}"

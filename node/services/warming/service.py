@@ -1,4 +1,4 @@
-"""Decides which runs are near, and which nodes prepare for them."""
+"""Decides which runs are about to start, and which nodes prepare for them."""
 
 import asyncio
 import itertools
@@ -15,7 +15,7 @@ from sharding.ownership import NO_TOKEN
 AHEAD = 8.0
 """Seconds before a run, at most. Many servers soon close a connection that brings no request."""
 EVERY = 4.0
-"""Seconds between two searches. Each finds the runs of so many seconds."""
+"""Seconds between two searches. Each search covers a window of this length."""
 MOST = 16
 """Tasks for each search. If more start together, the first ones have loaded the plugins for them."""
 

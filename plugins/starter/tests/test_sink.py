@@ -1,4 +1,4 @@
-"""The suite writes to the sink as a node does, also with crashes and two nodes at once."""
+"""The suite writes to the sink as a node does, including crashes and two nodes writing at once."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The suite reads the source as a node does, also after an interruption at every place."""
+"""The suite reads the source as a node does, and resumes it after every batch."""
 
 import asyncio
 

@@ -29,7 +29,7 @@ async def test_take_renew_read_free(client: Client) -> None:
     [
         ("/v1/locks/x", {"ttl": "0s"}, 422, "/ttl"),
         ("/v1/locks/x", {"ttl": "soon"}, 422, "/ttl"),
-        ("/v1/locks/x", {"ttl": "2h"}, 422, "/ttl: is not within 1s and 1h"),
+        ("/v1/locks/x", {"ttl": "2h"}, 422, "/ttl: is not between 1s and 1h"),
         ("/v1/locks/x", {"tll": 5}, 422, "/tll"),
         ("/v1/locks/x", {"token": 0}, 422, "/token"),
         ("/v1/locks/a%20b", {}, 400, "name"),

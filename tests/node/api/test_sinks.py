@@ -60,7 +60,7 @@ async def test_one_key_is_for_one_request(client: Client) -> None:
     with pytest.raises(ProblemError, match="another spec"):
         await client.submit_sinks(spec("keyed", "lake", "shop", priority=7), key="keyed")
     await client.delete("keyed.lake")
-    with pytest.raises(ProblemError, match="deleted since"):
+    with pytest.raises(ProblemError, match="since been deleted"):
         await client.submit_sinks(spec("keyed", "lake", "shop"), key="keyed")
     await client.submit_sinks(spec("keyed", "lake", "shop"), key="other")
     assert await names(client, "keyed") == ["keyed.lake", "keyed.shop"]

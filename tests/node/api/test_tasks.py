@@ -257,7 +257,7 @@ async def test_failures_are_grouped_by_cause(node: RunningNode, client: Client, 
 @pytest.mark.parametrize(
     ("query", "words"),
     [
-        ("sort=colour", "is no order"),
+        ("sort=colour", "is not a sort order"),
         ("sort=name&cursor=x", "cursor"),
         ("state=runing", "unknown state"),
         ("sttate=failed", "did you mean 'state'"),

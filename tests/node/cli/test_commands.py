@@ -199,7 +199,7 @@ def test_a_plan_says_what_a_submit_would_do_and_changes_nothing(mesh: RunningNod
     other = {**rows(mesh, "other", "", mode="range", range=part), "name": "planned", "priority": 7}
     out, err = done(capsys, "submit", file(other), "--plan", code=1)
     assert "`collect apply` changes the task\n  priority: 5 -> 7\n" in out
-    assert "the next run begins anew" in err
+    assert "the next run starts over" in err
     both = write("both.json", json.dumps([wider, other]))
     told = json.loads(done(capsys, "submit", both, "--plan", "-o", "json", code=3)[0])
     assert [plan["does"] for plan in told] == ["run", "refuse"]
@@ -504,8 +504,8 @@ def test_cluster_and_plugins(mesh: RunningNode, capsys: Capture) -> None:
 def test_a_plugin_is_shown_in_full_without_a_node(capsys: Capture) -> None:
     out, _ = done(capsys, "plugins", "show", "csv")
     assert "source csv: Records of CSV files" in out
-    assert "sink csv: CSV files" in out
-    assert '\ndelimiter  text, default ""\n    What stands between two fields' in out
+    assert "sink csv: A folder of CSV files" in out
+    assert '\ndelimiter  text, default ""\n    One or more characters between two fields' in out
     assert '\n    delimiter = ";"\n' in out
     assert "s3  see [source.s3]" in out
     assert "\n[source.s3]\n    How to reach the bucket" in out

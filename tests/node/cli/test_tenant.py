@@ -52,7 +52,7 @@ def test_the_tokens_of_a_deleted_tenant_stay_dead(capsys: Capture) -> None:
     [
         ("tenant create x speed=3", USAGE, "one of the keys weight"),
         ("tenant create x storage=much", USAGE, "is not a size"),
-        ("tenant create x networks=intranet", USAGE, "'intranet' is no network"),
+        ("tenant create x networks=intranet", USAGE, "'intranet' is not a network"),
         ("tenant create x roots=default", USAGE, "the folders of all tenants"),
         ("tenant set nobody weight=2", FAILED, "there is no tenant 'nobody'"),
         ("access create x --role viewer --tenant nobody", FAILED, "collect tenant create nobody"),

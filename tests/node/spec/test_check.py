@@ -260,7 +260,7 @@ def test_a_source_that_continues_needs_no_field() -> None:
     found = errors({**queue, "incremental": {"field": "id"}})
     assert (
         found["/incremental"].message
-        == "has no meaning for this source: each run goes on where the last one ended"
+        == "has no meaning for this source: each run continues where the last one ended"
     )
 
 

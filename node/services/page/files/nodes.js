@@ -38,7 +38,7 @@ const buttons = (node) => {
   };
   if (node.state === 'dead') {
     return button('Forget', async () => {
-      if (!(await confirmed(`Forget ${node.name}? Other nodes replace its copies now. If it comes back, it joins anew.`, 'Forget it'))) return;
+      if (!(await confirmed(`Forget ${node.name}? Other nodes replace its copies now. If it comes back, it joins again.`, 'Forget it'))) return;
       await remove(path);
       say(`${node.name} is forgotten.`);
     }, { kind: 'danger' });

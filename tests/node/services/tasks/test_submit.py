@@ -156,7 +156,7 @@ async def test_a_late_repetition_does_not_bring_a_deleted_task_back(tmp_path: Pa
         assert (await both.submit(0, MINE, "weather"))["created"]
         both.desks[0].wish(both.id, "delete")
         settle(*both.desks)
-        with pytest.raises(Refused, match="deleted since") as caught:
+        with pytest.raises(Refused, match="since been deleted") as caught:
             await both.submit(at, MINE, "weather")
         assert caught.value.problem.status == 409
         assert not [wish.kind for wish in both.wishes(at) if wish.kind != "delete"]
@@ -168,7 +168,7 @@ async def test_nor_does_the_repetition_of_a_request_that_brought_it_back_before(
         both.desks[0].wish(both.id, "delete")
         assert (await both.submit(0, MINE, "weather", key="second"))["created"]
         both.desks[0].wish(both.id, "delete")
-        with pytest.raises(Refused, match="deleted since"):
+        with pytest.raises(Refused, match="since been deleted"):
             await both.submit(0, MINE, "weather", key="second")
         assert (await both.submit(0, MINE, "weather", key="third"))["created"]
 
