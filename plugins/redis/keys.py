@@ -103,7 +103,8 @@ async def _values(redis: "Redis", keys: list[Any], *, json: bool) -> list[Record
     for key, kind in kinds.items():
         if kind in _COMMANDS:
             value = next(values)
-            found += [_record(text(key), kind, value, json=json)] if value else []
+            if value or value == b"":  # only a string can exist and be empty
+                found.append(_record(text(key), kind, value, json=json))
         elif kind != b"none":
             found.append(Dropped(f"the type {text(kind)} is not read", example=text(key)))
     return found

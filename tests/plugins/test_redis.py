@@ -90,7 +90,7 @@ async def test_the_network_rules_count(redis: str) -> None:
 
 async def test_values_of_all_types(redis: str, client: Any) -> None:
     client.hset("hash", mapping={"a": 1, "b": b"\xff\x00"})
-    client.set("string", "ü")
+    client.mset({"string": "ü", "empty": ""})
     client.rpush("list", "b", "a")
     client.sadd("set", "b", "a")
     client.zadd("zset", {"b": 2, "a": 1.5})
@@ -100,6 +100,7 @@ async def test_values_of_all_types(redis: str, client: Any) -> None:
     assert found == {
         "hash": {"a": "1", "b": "/wA="},
         "string": {"value": "ü"},
+        "empty": {"value": ""},
         "list": {"value": ["b", "a"]},
         "set": {"value": ["a", "b"]},
         "zset": {"value": {"a": 1.5, "b": 2}},
@@ -108,10 +109,10 @@ async def test_values_of_all_types(redis: str, client: Any) -> None:
 
 
 async def test_strings_that_hold_json(redis: str, client: Any) -> None:
-    client.mset({"good": '{"id": 1}', "bad": "{"})
+    client.mset({"good": '{"id": 1}', "bad": "{", "empty": ""})
     batches = await collected(RedisCollector, redis, json=True)
     assert [record for batch in batches for record in batch.records] == [{"_key": "good", "id": 1}]
-    assert [one.raw for batch in batches for one in batch.rejected] == ["{"]
+    assert sorted(str(one.raw) for batch in batches for one in batch.rejected) == ["", "{"]
 
 
 async def test_entries_that_were_removed_unread_are_counted(redis: str, client: Any) -> None:
