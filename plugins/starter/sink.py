@@ -18,6 +18,8 @@ CREATE TABLE IF NOT EXISTS positions (task, run, shard, position, PRIMARY KEY (t
 CREATE TABLE IF NOT EXISTS written (task, run, shard, generation, published, record);
 CREATE VIEW IF NOT EXISTS records AS SELECT record FROM written WHERE published;
 """
+to_json = msgspec.json.Encoder(decimal_format="number").encode
+"""A record may hold a `decimal.Decimal`, which `json.dumps` refuses."""
 
 
 class SinkOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -62,7 +64,7 @@ class Sink:
         with _Transaction(self._db):
             if (position := self._position()) != expected:
                 raise PositionMoved(position)
-            rows = [(*self._shard, self._generation, json.dumps(record)) for record in records]
+            rows = [(*self._shard, self._generation, to_json(record).decode()) for record in records]
             self._db.executemany("INSERT INTO written VALUES (?, ?, ?, ?, 0, ?)", rows)
             self._db.execute("REPLACE INTO positions VALUES (?, ?, ?, ?)", (*self._shard, json.dumps(to)))
 

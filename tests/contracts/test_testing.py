@@ -1,18 +1,38 @@
 """The contract suite itself: it finds a plugin that breaks a rule, and names the rule."""
 
 import itertools
+import sqlite3
 from collections.abc import AsyncIterator, Sequence
+from contextlib import closing
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
-from plugins.api import Batch, CollectContext, CollectRequest, Permanent, PluginContext, RunSummary, ShardPlan
+from plugins.api import (
+    Batch,
+    CollectContext,
+    CollectRequest,
+    Permanent,
+    PluginContext,
+    RunSummary,
+    ShardPlan,
+    SinkContext,
+)
 from plugins.files.jsonl import JsonlCollector
 from plugins.starter.sink import Sink, SinkOptions
 from plugins.starter.source import Source, SourceOptions
-from plugins.testing import FolderRoots, Target, check_collector, check_failure, check_sink, check_transform
+from plugins.testing import (
+    FolderRoots,
+    Target,
+    check_collector,
+    check_failure,
+    check_sink,
+    check_transform,
+    plugin_context,
+)
 
 AREA = SourceOptions(area="Indian/")
 
@@ -90,6 +110,17 @@ async def test_a_sink_that_keeps_replaced_records_is_found(tmp_path: Path) -> No
     await check_sink(Sink, target, seeds=1)
     with pytest.raises(AssertionError, match=r"run 2026-01-02.*: 40 records stored, 20 written"):
         await check_sink(KeepsAll, lambda name: target(f"all-{name}"), seeds=1)
+
+
+async def test_the_starter_sink_keeps_all_digits(tmp_path: Path) -> None:
+    sink = Sink()
+    await sink.initialize(plugin_context(SinkOptions(path="a.db"), roots=FolderRoots(tmp_path)))
+    await sink.open(SinkContext(task="task", run="run", shard="0"))
+    await sink.write(Batch("", [{"price": Decimal("0.12345678901234567890")}], None, 1))
+    await sink.commit(None, 1)
+    await sink.shutdown()
+    with closing(sqlite3.connect(tmp_path / "a.db")) as db:
+        assert db.execute("SELECT record FROM written").fetchall() == [('{"price":0.12345678901234567890}',)]
 
 
 class Upper:
