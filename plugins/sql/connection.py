@@ -37,7 +37,9 @@ class SqlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     timeout: Annotated[float, about("Seconds that one statement may take.", 60, gt=0, le=86_400)] = 600.0
 
     def __post_init__(self) -> None:
-        if bool(self.url) == bool(self.path):
+        if self.url and self.path:
+            raise InvalidOption("path", "cannot be used with url", remedy="remove one of them")
+        if not (self.url or self.path):
             raise InvalidOption(
                 "url", "is missing", allowed=EXAMPLES, remedy="add url, or path for an SQLite file"
             )

@@ -211,6 +211,7 @@ async def test_an_infinite_number_does_not_become_null(postgres: Base) -> None:
     [
         ({"table": "a\nb"}, "table: is not a valid"),
         ({"table": "t", "types": {"a": "int"}}, "types: has no type 'int'"),
+        ({"table": "t", "path": "shop.db"}, "path: cannot be used with url"),
     ],
 )
 def test_options_that_cannot_be(options: dict[str, Any], message: str) -> None:
