@@ -150,7 +150,7 @@ def _bulk(path: Path, durability: int | None, output: Output, endpoint: Endpoint
             f"{answer.accepted:,} accepted, {len(answer.rejected):,} refused, stored on {answer.durability} disks"
         )
     else:
-        emit(answer, [{"line": i, "id": ref} for i, ref in enumerate(answer.ids)], output)
+        emit(answer, [{"line": i, "id": ref} for i, ref in enumerate(answer.ids, 1)], output)
     refused = [refusal(f"{path} line {line.line}", line.problem) for line in answer.rejected]
     _complain([], refused)
     return exit_code(refused, answer.accepted + len(refused))

@@ -244,6 +244,8 @@ def test_bulk_names_refused_lines(mesh: RunningNode, capsys: Capture) -> None:
     out, err = done(capsys, "submit", "--bulk", bulk, code=3)
     assert "2 accepted, 1 refused" in out
     assert "bulk.ndjson line 3:" in err
+    rows = done(capsys, "submit", "--bulk", bulk, "-o", "csv", code=3)[0].splitlines()[1:]
+    assert [line for line, ref in (row.split(",") for row in rows) if ref] == ["1", "4"]
     done(capsys, "submit", "--bulk", write("bad.ndjson", "{}"), code=2)
     sound = write("ok.ndjson", f"{one}\n{two}")
     assert "2 accepted, 0 refused" in done(capsys, "submit", "--bulk", sound)[0]
