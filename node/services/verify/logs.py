@@ -119,7 +119,8 @@ class Mender:
                 gone = await self._retire(number)
                 if gone:
                     break
-        log.warning("a damaged log file was repaired", file=number, folded=folded, gone=gone)
+        event = "a damaged log file was repaired" if gone else "a damaged log file could not be repaired yet"
+        log.warning(event, file=number, folded=folded)
         return {"folded": folded, "gone": gone}
 
     async def _leave(self, number: int) -> int:

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from node.services.verify.logs import DiskCheck, Mender
 from state.document import Item
@@ -72,7 +73,9 @@ async def test_a_file_stays_while_something_in_it_is_needed(node: CheckedNode) -
     node.flip(40)
     ledger = node.core.replicator.ledger(node.storage.places.slots_in(1)[0])
     ledger.unresolved[1, 1] = Item(1, None, 1, b""), 1
-    assert not (await node.mender.mend({"file": 1}))["gone"]
+    with capture_logs() as logged:
+        assert not (await node.mender.mend({"file": 1}))["gone"]
+    assert "could not be repaired" in logged[-1]["event"]
     assert node.file.exists()
     ledger.unresolved.clear()
     assert (await node.mender.mend({"file": 1}))["gone"]
