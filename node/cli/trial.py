@@ -78,7 +78,6 @@ def _checked(label: str, spec: dict[str, Any], config: "Config") -> list["Checke
         folders={name: str(root.path) for name, root in config.roots.items()},
         secrets=Secrets(config.node.data_dir / "secrets").names(),
         nodes=frozenset(),
-        replicas=1,
         programs=frozenset(config.exec.programs),
     )
     try:

@@ -201,7 +201,6 @@ class NodeHealth:
             secrets=frozenset(present | set(self._secrets.names())),
             bindings=sorted({binding for facts in told for binding in facts.bindings.items()}),
             nodes=frozenset([*live, *(members[node].meta.name for node in live)]),
-            replicas=min(len(live), self._config.state.replicas),
             programs=frozenset(programs | executables(self._config).keys()),
             regions=regions,
             voters=voters_in(self._config.node.region),

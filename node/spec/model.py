@@ -24,8 +24,6 @@ class SpecContext(msgspec.Struct, kw_only=True):
     """Names of the programs that any live node allows and has."""
     nodes: frozenset[str]
     """Ids and names of the members."""
-    replicas: int
-    """The number of live members, at most `state.replicas`."""
     regions: frozenset[str] = frozenset()
     """Regions of all members, dead ones included. If given, a task may name only these."""
     voters: int = 1

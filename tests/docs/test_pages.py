@@ -104,7 +104,6 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
             {"API_TOKEN", "CACHE", "MASK_KEY", "MONGO", "MQ", "REPORTS_DB", "S3_KEY", "SHOP_DB"}
         ),
         nodes=frozenset({"berlin"}),
-        replicas=3,
         voters=3,
         programs=frozenset({"airbyte-cdk", "orders", "tap-mysql", "target-csv"}),
     )

@@ -99,6 +99,5 @@ def facts(**changes: Any) -> SpecContext:
         roots={"default": False, "lake": True},
         secrets=frozenset({"API_PASSWORD"}),
         nodes=frozenset({"aaaa", "berlin"}),
-        replicas=3,
     )
     return msgspec.structs.replace(known, **changes)

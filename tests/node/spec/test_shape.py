@@ -12,8 +12,8 @@ from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
 from plugins.registry import Registry
 
-CONTEXT = SpecContext(roots={"default": True}, secrets=frozenset({"known"}), nodes=frozenset(), replicas=1)
-MESH = SpecContext(roots={"default": True}, secrets=frozenset(), nodes=frozenset("a"), replicas=3, voters=3)
+CONTEXT = SpecContext(roots={"default": True}, secrets=frozenset({"known"}), nodes=frozenset())
+MESH = SpecContext(roots={"default": True}, secrets=frozenset(), nodes=frozenset("a"), voters=3)
 REGISTRY = Registry.installed()
 HTTP = {"plugin": "http", "url": "https://example.org/"}
 
