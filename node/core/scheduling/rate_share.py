@@ -1,4 +1,12 @@
-"""Divides the rate limit of a task among its shards. `Leasing._send_rates` sends the shares to running shards."""
+"""Divides the rate limit of a task among its shards.
+
+A job carries its share when it is leased. If the limit changes or a shard ends, a new share reaches each running shard:
+
+1. `Leasing._send_rates` sends the message `Rates` to the node of the shard.
+2. There, `Executor.pace` checks the lease and returns the effect `Rate`.
+3. The driver calls `Runner.pace_job`, which passes the rate on to the worker process of the shard.
+4. `Gcra.pace` in `node.execution.plugin_context` changes the interval at which the shard may read.
+"""
 
 from node.schema import Limits
 
