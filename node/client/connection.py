@@ -169,7 +169,7 @@ class Connection:
         made that change.
         """
         failure: ProblemError | None = None
-        reason, unsure = "", set[str]()
+        reason, unsure, missing = "", set[str](), dict[str, ProblemError]()
         end = time.monotonic() + (self._patience if method != "GET" and len(self._urls) > 1 else 0.0)
         for rounds in itertools.count(1):
             full = 0
@@ -184,6 +184,7 @@ class Connection:
                     if error.problem.status not in NEXT_NODE:
                         unsure.discard(url)
                         if error.problem.status == 404 and unsure and method != "GET":
+                            missing[url] = error
                             continue
                         self._prefer(url)
                         raise
@@ -197,9 +198,14 @@ class Connection:
             if full == len(self._urls) or (pause := pause_after(rounds, end - time.monotonic())) is None:
                 break
             await asyncio.sleep(pause)
-        if unsure and method != "GET":
-            reason += "; the request may have been carried out"
-        raise failure or Unreachable(self._urls, reason)
+        doubt = "; the request may have been carried out" if unsure and method != "GET" else ""
+        raise _in_doubt(failure, doubt) if failure else self._unreachable(reason + doubt, missing)
+
+    def _unreachable(self, reason: str, missing: Mapping[str, ProblemError]) -> Unreachable:
+        """`missing`: the nodes that did answer, with a 404 that was not final."""
+        silent = [url for url in self._urls if url not in missing]
+        answers = "".join(f"; {url} answers: {error}" for url, error in missing.items())
+        return Unreachable(silent or self._urls, reason + answers)
 
     async def _send(self, method: str, url: str, headers: dict[str, str], body: bytes | None) -> bytes:
         # A file is sent in pieces; large raw bytes would block the event loop.
@@ -211,6 +217,7 @@ class Connection:
             data=data,
             timeout=self._timeout,
             allow_redirects=False,
+            middlewares=(_send_once,) if method in ("PUT", "DELETE") else (),
         ) as response:
             content = await response.read()
             self.answered_by = response.headers.get("X-Collect-Node")
@@ -352,6 +359,25 @@ def decode_answer(body: bytes, shape: type[T]) -> T:
         raise ProblemError(
             _unexpected(200, f"the answer does not come from a collect-node: {error}; check the URL")
         ) from None
+
+
+def _in_doubt(failure: ProblemError, doubt: str) -> ProblemError:
+    """Add the doubt to a refusal, unless the refusal already says that something has changed."""
+    if not failure.problem.state_changed:
+        failure.problem.detail += doubt
+    return ProblemError(failure.problem, retry_after=failure.retry_after)
+
+
+async def _send_once(
+    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """After these errors aiohttp would send the request again, and hide that the node may have got it."""
+    try:
+        return await send(request)
+    except NOT_SENT:
+        raise
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        raise aiohttp.ClientConnectionError(_reason(error)) from error
 
 
 def _reason(error: Exception) -> str:

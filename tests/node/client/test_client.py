@@ -214,11 +214,31 @@ async def test_not_found_is_no_answer_while_another_node_may_have_made_the_chang
     async with await asyncio.start_server(drop, "127.0.0.1") as server:
         silent = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         async with Client([silent, stranger.url], timeout=0.2) as client:
-            with pytest.raises(Unreachable, match="may have been carried out"):
+            with pytest.raises(Unreachable, match=r"may have been carried out.*there is no task") as raised:
                 await client.control(task, "cancel")
+            assert raised.value.urls == [silent]
         async with Client([silent, stranger.url, holder.url]) as client:
             await client.control(task, "cancel")
             assert (await client.task(task)).state == "cancelled"
+
+
+@pytest.mark.parametrize("method", ["POST", "PUT", "DELETE"])
+@pytest.mark.parametrize("status", [404, 503])
+async def test_a_node_that_dies_during_a_request_may_have_made_the_change(method: str, status: int) -> None:
+    async def die(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        dying.close()
+        writer.close()
+
+    async def answer(_: web.BaseRequest) -> web.Response:
+        return web.Response(status=status, body=msgspec.json.encode(refuse(status, "stopping", "no").problem))
+
+    async with await asyncio.start_server(die, "127.0.0.1") as dying, RawTestServer(answer) as other:
+        urls = [f"127.0.0.1:{dying.sockets[0].getsockname()[1]}", str(other.make_url(""))]
+        async with Client(urls) as client:
+            client._patience = 0
+            with pytest.raises((Unreachable, ProblemError), match="may have been carried out"):
+                await client.request(method, "/v1/tasks/one", dict)
 
 
 @pytest.mark.parametrize(
