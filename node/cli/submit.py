@@ -50,8 +50,8 @@ def submit(
         files: Task files. Use - for standard input.
         bulk: A file with one JSON task per line, sent in large requests. Use - for standard input.
         force: Collect everything again: a range that was already collected, or an incremental task from its start.
-        durability: Disks that must hold the task before the node answers, 1 or 2. The default is the node's
-            setting.
+        durability: Disks that must hold the task before the node answers, 1 or 2. Without it, the node waits
+            as its setting says, and accepts one disk after a second.
         wait: Follow the tasks until they end.
         plan: Show what would happen, and change nothing.
     """
@@ -135,7 +135,7 @@ def _bulk(path: Path, durability: int | None, output: Output, endpoint: Endpoint
     async def work(client: "Client") -> BatchAnswer:
         whole = BatchAnswer(accepted=0, ids=[], rejected=[], durability=2)
         for first, lines in _chunks(path):
-            answer = await client.submit_batch(b"\n".join(lines), durability=durability, force=force)
+            answer = await client.submit_batch(b"\n".join([*lines, b""]), durability=durability, force=force)
             for line in answer.rejected:
                 line.line += first
             whole.accepted += answer.accepted

@@ -120,7 +120,7 @@ class GossipConfig(msgspec.Struct, frozen=True, kw_only=True):
 class StateConfig(msgspec.Struct, frozen=True, kw_only=True):
     """How tasks are stored.
 
-    `replicas`: copies of each slot. `durability`: disks that must hold a task before it is accepted. `retention`:
+    `replicas`: copies of each slot. `durability`: disks that a submit waits for. `retention`:
     seconds for which an unnamed task is kept after it ends. `region_takeover`: seconds after which another region
     continues the tasks of a dead region. `audit_retention`: seconds for which the audit log is kept.
     """

@@ -315,11 +315,17 @@ class Core:
         self.steward.tick()
 
     def write(
-        self, slot: int, facts: Sequence[tuple[str | None, str, Fact]], now: float, wall_ms: int
+        self,
+        slot: int,
+        facts: Sequence[tuple[str | None, str, Fact]],
+        now: float,
+        wall_ms: int,
+        *,
+        disks: int = 2,
     ) -> int:
         """Write a user's facts. Returns the id that a later `Settled` effect names."""
         self._clock(now, wall_ms)
-        return self.replicator.write(slot, facts, now)
+        return self.replicator.write(slot, facts, now, disks=disks)
 
     def propose(
         self,

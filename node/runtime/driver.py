@@ -186,13 +186,16 @@ class CoreDriver:
                 self.core.receive(sender, message, boottime(), wall_ms())
                 self.flush_soon()
 
-    def write(self, slot: int, facts: Iterable[Any]) -> "asyncio.Future[int]":
-        """Write a user's facts. The future's result is the number of disks that hold them; 0: none in time."""
+    def write(self, slot: int, facts: Iterable[Any], *, disks: int = 2) -> "asyncio.Future[int]":
+        """Write a user's facts. The future's result is the number of disks that hold them; 0: none in time.
+
+        `disks`: how many to wait for, 1 or 2.
+        """
         future: asyncio.Future[int] = self._loop.create_future()
         if self._closed:  # a shard that drains late still brings dead letters
             future.set_result(0)
             return future
-        write_id = self.core.write(slot, list(facts), boottime(), wall_ms())
+        write_id = self.core.write(slot, list(facts), boottime(), wall_ms(), disks=disks)
         self._waiters[write_id] = future
         if len(self._waiters) > MANY_WRITES:
             self.flush_soon()

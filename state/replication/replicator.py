@@ -176,12 +176,14 @@ class Replicator:
         """The other live replicas of the slot."""
         return [node for node in self.placement.owners(slot) if node != self.me and node in self.live]
 
-    def write(self, slot: int, facts: Iterable[tuple[str | None, str, Fact]], now: float) -> int:
-        """Writes facts of one slot. Returns the id that `Settled` will name."""
+    def write(
+        self, slot: int, facts: Iterable[tuple[str | None, str, Fact]], now: float, *, disks: int = 2
+    ) -> int:
+        """Writes facts of one slot. Returns the id that `Settled` will name. disks: how many to wait for, 1 or 2."""
         self._last_write_id += 1
         write_id = self._last_write_id
         produced, changes = self.ledger(slot).write(self.writer, facts)
-        write = self._writes[write_id] = PendingWrite(2, now + ACK_TIMEOUT)
+        write = self._writes[write_id] = PendingWrite(disks, now + ACK_TIMEOUT)
         names = [(slot, str(item.author), item.seq) for item in produced]
         encoded = [envelopes.encode(item) for item in produced]
         self._pending.extend((*name, data) for name, data in zip(names, encoded, strict=True))

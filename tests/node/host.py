@@ -64,8 +64,8 @@ class DeskDriver(CoreDriver):
     def flush(self) -> None:
         self._desk.flush()
 
-    def write(self, slot: int, facts: Iterable[Any]) -> "asyncio.Future[int]":
-        write_id = self.core.write(slot, list(facts), self._desk.now, self._desk.wall)
+    def write(self, slot: int, facts: Iterable[Any], *, disks: int = 2) -> "asyncio.Future[int]":
+        write_id = self.core.write(slot, list(facts), self._desk.now, self._desk.wall, disks=disks)
         self.flush()
         return self._loop.create_task(self._settled(write_id))
 

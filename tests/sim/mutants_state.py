@@ -39,8 +39,8 @@ def acknowledge_before_fsync() -> list[Change]:
     """A write counts as locally durable as soon as it is handed to the log."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def write(self: Replicator, slot: int, facts: Any, now: float) -> int:
-            write_id: int = real(self, slot, facts, now)
+        def write(self: Replicator, slot: int, facts: Any, now: float, *, disks: int = 2) -> int:
+            write_id: int = real(self, slot, facts, now, disks=disks)
             self._writes[write_id].local = True
             return write_id
 

@@ -239,6 +239,8 @@ class TaskRouter:
             remember(datas[0], specs[0].spec)
         roots = self.roots.used_by(specs)
         region = await self.home_regions.home(specs, self.ask_slot, tied=self.roots.tied(roots))
+        if durability is None and self._host.config.state.durability == 1:
+            durability = 1  # the setting 2 stays None, because it accepts one disk if no second one answers
         terms = Terms(tenant, region, tuple(roots.items()), durability, force)
         joins = len(specs) == 1 and may_join(specs[0])
         if joins and key is None and self.core.protocol >= SINCE:

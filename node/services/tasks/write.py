@@ -41,7 +41,7 @@ class TaskWrites:
 
     async def write(self, slot: int, facts: list[FactOf], *, durability: int | None = None) -> int:
         """The number of disks that have the facts. Raises Refused if that is less than `durability`."""
-        return require_disks(await self.driver.write(slot, facts), durability)
+        return require_disks(await self.driver.write(slot, facts, disks=durability or 2), durability)
 
 
 def require_disks(level: int, durability: int | None) -> int:

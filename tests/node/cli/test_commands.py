@@ -238,7 +238,10 @@ def test_apply_warns_of_a_plain_credential(mesh: RunningNode, capsys: Capture) -
     assert "abc123" not in warning
 
 
-def test_bulk_names_refused_lines(mesh: RunningNode, capsys: Capture) -> None:
+def test_bulk_names_refused_lines(
+    mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.cli.submit.LINES", 2)  # the first request ends with the empty line
     one, two = (json.dumps(spec(name)) for name in ("bulk-1", "bulk-2"))
     bulk = write("bulk.ndjson", f'{one}\n\n{{"source": 7}}\n{two}\n')
     out, err = done(capsys, "submit", "--bulk", bulk, code=3)
