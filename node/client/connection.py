@@ -183,11 +183,12 @@ class Connection:
                 except ProblemError as error:
                     if error.problem.status not in NEXT_NODE:
                         unsure.discard(url)
-                        if error.problem.status == 404 and unsure and method != "GET":
+                        doubt = _doubt(method, unsure)
+                        if error.problem.status == 404 and doubt:
                             missing[url] = error
                             continue
                         self._prefer(url)
-                        raise
+                        raise _in_doubt(error, doubt) from None
                     if error.problem.status != FULL and not error.problem.type.endswith(NOT_BEGUN):
                         unsure.add(url)
                     failure = error
@@ -198,7 +199,7 @@ class Connection:
             if full == len(self._urls) or (pause := pause_after(rounds, end - time.monotonic())) is None:
                 break
             await asyncio.sleep(pause)
-        doubt = "; the request may have been carried out" if unsure and method != "GET" else ""
+        doubt = _doubt(method, unsure)
         raise _in_doubt(failure, doubt) if failure else self._unreachable(reason + doubt, missing)
 
     def _unreachable(self, reason: str, missing: Mapping[str, ProblemError]) -> Unreachable:
@@ -359,6 +360,11 @@ def decode_answer(body: bytes, shape: type[T]) -> T:
         raise ProblemError(
             _unexpected(200, f"the answer does not come from a collect-node: {error}; check the URL")
         ) from None
+
+
+def _doubt(method: str, unsure: set[str]) -> str:
+    """`unsure`: the nodes that may have got the request."""
+    return "; the request may have been carried out" if unsure and method != "GET" else ""
 
 
 def _in_doubt(failure: ProblemError, doubt: str) -> ProblemError:

@@ -223,7 +223,7 @@ async def test_not_found_is_no_answer_while_another_node_may_have_made_the_chang
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE"])
-@pytest.mark.parametrize("status", [404, 503])
+@pytest.mark.parametrize("status", [401, 404, 412, 429, 503])
 async def test_a_node_that_dies_during_a_request_may_have_made_the_change(method: str, status: int) -> None:
     async def die(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
