@@ -45,8 +45,8 @@ def tasks(
         tasks: Number of tasks.
         batch: Tasks per request.
         connections: Requests at the same time, spread over the nodes.
-        durability: Disks that must hold a task before the node answers, 1 or 2. The default is the node's
-            setting.
+        durability: Disks that must hold a task before the node answers, 1 or 2. Without it, the node waits
+            as its setting says, and accepts one disk after a second.
         timeout: Seconds after which the measurement gives up.
         seed: Seed for the choice of control requests.
     """

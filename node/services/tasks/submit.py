@@ -77,8 +77,6 @@ class Submits:
         slot = submissions[0].slot
         if facts:
             return await self.writes.write(slot, facts, durability=durability)
-        if submissions[0].name and durability is None:
-            durability = 1
         return await self._disks(slot, [submission.ids[-1] for submission in submissions], durability)
 
     async def _disks(self, slot: int, ids: list[str], durability: int | None) -> int:

@@ -173,16 +173,19 @@ async def test_nor_does_the_repetition_of_a_request_that_brought_it_back_before(
         assert (await both.submit(0, MINE, "weather", key="third"))["created"]
 
 
-async def test_a_repeated_request_counts_only_disks_that_have_the_task(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", [None, "weather"])
+async def test_a_repeated_request_counts_only_disks_that_have_the_task(
+    tmp_path: Path, name: str | None
+) -> None:
     async with pair(tmp_path, connected=False) as both:
         both.desks[0].durable = False
         for _ in range(2):
             with pytest.raises(Refused, match="could not write its log"):
-                await both.submit(0, MINE, None)
+                await both.submit(0, MINE, name)
         both.desks[0].durable = True
         both.desks[0].synced()
-        assert (await both.submit(0, MINE, None))["level"] == 1
+        assert (await both.submit(0, MINE, name))["level"] == 1
         settle(*both.desks)
         async with asyncio.timeout(60):  # a replica that is slow to answer does not count
-            while (await both.submit(0, MINE, None))["level"] < 2:
+            while (await both.submit(0, MINE, name))["level"] < 2:
                 pass
