@@ -48,7 +48,7 @@ help:
 	@echo "make fuzz   FUZZ_SECONDS=60 FUZZ_UPDATES=1000000: hostile updates, then coverage-guided fuzzing of each decoder"
 	@echo "make bench  AGAINST=main ONLY=counts: what a task costs, and the rates of this machine"
 	@echo "make bench-peers  the same tasks through NATS JetStream, dramatiq and taskiq; writes docs/performance.md"
-	@echo "make deploy-test  build the image, kill and replace its containers under load (needs podman, kubectl)"
+	@echo "make deploy-test  build the image, run it with Compose and on Kubernetes (see examples/deploy/README.md)"
 	@echo "make sidecar-test  three nodes under load, each behind a proxy with mutual TLS (needs root, haproxy)"
 	@echo "make upgrade-test  PREVIOUS=the latest tag: upgrade three nodes under load, from that release to this tree"
 	@echo "make install-test  install on a minimal Debian as the guides say: pip, pipx, systemd (needs root, mmdebstrap, systemd-nspawn)"
@@ -160,7 +160,7 @@ bench-peers: $(VENV)/ready $(PEERS)/ready
 	$(BIN)/python -m tests.bench.peers $(PEERS)/bin/python
 
 deploy-test: $(VENV)/ready
-	$(PIP) podman-compose kubernetes-validate
+	$(PIP) podman-compose
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -q -s tests/containers.py
 
 sidecar-test: $(VENV)/ready

@@ -4,10 +4,12 @@ BASE names another base image.
 """
 
 import asyncio
+import json
 import os
+import shlex
 import subprocess
 import uuid
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -25,11 +27,14 @@ COMPOSE = f"podman-compose --in-pod false -p {PROJECT} -f examples/deploy/compos
 LOCAL = {
     "docker compose -f examples/deploy/compose.yaml": COMPOSE,
     "exec a": "exec -T a",
-    "push registry.example/collect-node": f"push {PROJECT} dir:registry",
-    "registry.example/collect-node": PROJECT,
-    "kubectl apply -k": "kubectl kustomize --output all.yaml",
 }
 """Parts of the commands in the README, and what replaces them on this host."""
+IMAGE = f"localhost:5000/{PROJECT}"
+PAUSE = (
+    f"podman build -t {IMAGE}-pause -f - examples/deploy <<END\nFROM {IMAGE}\nENTRYPOINT sleep infinity\nEND",
+    f"podman push {IMAGE}-pause localhost:5000/pause",
+)
+"""Makes the image that holds the namespaces of a pod. Kubernetes would download it."""
 
 
 def sh(line: str) -> str:
@@ -55,12 +60,61 @@ def _clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         sh('sed -i "s|^ARG BASE=.*|ARG BASE=$BASE|" examples/deploy/Containerfile')
 
 
-def test_the_manifests_fit_the_schemas_of_kubernetes() -> None:
-    """There is no cluster, so `kubectl exec` is left out."""
-    for line in commands(DEPLOYING, "Kubernetes"):
-        if not line.startswith("kubectl exec"):
-            sh(_here(line))
-    assert "statefulset" in sh("kubernetes-validate --strict all.yaml").lower()
+@pytest.fixture
+async def kubernetes(tmp_path: Path) -> AsyncIterator[Callable[[str], Awaitable[str]]]:
+    """Runs a line against a new cluster. Only `podman build` runs outside of its network."""
+    (folder := tmp_path / "kubernetes").mkdir()
+    apart = ["unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
+    cluster = await asyncio.create_subprocess_exec(*apart, "sh", tmp_path / "tests/kubernetes.sh", cwd=folder)
+
+    async def run(line: str) -> str:
+        line = line.replace("registry.example/collect-node", IMAGE).replace(
+            " push ", " push --tls-verify=false "
+        )
+        inside = "" if line.startswith("podman build") else f"nsenter --net --target {cluster.pid} "
+        return await do(f"KUBECONFIG={folder}/kubeconfig {inside}sh -ec {shlex.quote(line)}")
+
+    async def ready() -> bool:
+        assert cluster.returncode is None, "tests/kubernetes.sh has ended; it says why above"
+        return (folder / "ready").exists()
+
+    try:
+        await until(ready, f"Kubernetes; its logs are in {folder}", 180, 1)
+        yield run
+    finally:
+        if cluster.returncode is None:
+            cluster.kill()
+        await cluster.wait()
+
+
+async def test_kubernetes_starts_replaces_adds_and_removes_nodes(
+    kubernetes: Callable[[str], Awaitable[str]],
+) -> None:
+    build, push, key, apply, wait, ask = commands(DEPLOYING, "Kubernetes")
+    sh(f"sed -i 's|newTag: latest|newName: {IMAGE}|' examples/deploy/kubernetes/kustomization.yaml")
+    collect = "kubectl exec -i collect-node-0 -- collect"
+
+    async def members(count: int) -> None:
+        async def seen() -> bool:
+            return (await kubernetes(ask)).count("alive") == count
+
+        await kubernetes(wait)
+        await until(seen, f"{count} nodes", 180, 2)
+        await kubernetes(f"echo '{json.dumps(TASK)}' | {collect} submit - --wait")
+
+    for line in (build, push, key, *PAUSE, apply):
+        await kubernetes(line)
+    await members(3)
+    assert await kubernetes(f"{collect} token api")
+    await kubernetes("kubectl rollout restart statefulset collect-node")
+    await members(3)
+    await kubernetes("kubectl scale statefulset collect-node --replicas 4")
+    await members(4)
+    await kubernetes(f"{collect} drain collect-node-3; kubectl scale statefulset collect-node --replicas 3")
+    await members(3)
+    assert [task["state"] for task in json.loads(await kubernetes(f"{collect} list -o json"))] == 4 * [
+        "succeeded"
+    ]
 
 
 @pytest.fixture
