@@ -4,11 +4,9 @@ CHAOS_SECONDS: how long the load lasts; SCENARIO_SEED: the seed.
 """
 
 import asyncio
-import contextlib
 import json
 import os
 import random
-import sqlite3
 from pathlib import Path
 
 import pytest
@@ -122,9 +120,7 @@ async def merged(mesh: RegionMesh, *moving: str) -> int:
     mesh.net.heal()
 
     async def equal() -> bool:
-        with contextlib.suppress(sqlite3.DatabaseError):  # read in the middle of a write
-            return await asyncio.to_thread(uncopied, mesh) <= slots
-        return False
+        return await asyncio.to_thread(uncopied, mesh) <= slots
 
     await until(equal, "each slot of the region that was cut off has its copy", 120, 2.0)
     return mesh.net.wan.count().octets - begun

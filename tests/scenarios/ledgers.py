@@ -1,8 +1,10 @@
-"""What the disks of stopped nodes hold, read without the node: the independent side of a comparison."""
+"""What the disks of nodes hold, read without the node: the independent side of a comparison."""
 
 import itertools
 import shutil
+import sqlite3
 import tempfile
+from contextlib import closing
 from pathlib import Path
 
 from state import envelope, snapshot
@@ -13,7 +15,7 @@ from state.storage.log import Log
 
 
 def read(data: Path) -> dict[int, Ledger]:
-    """The ledgers in the archive and the log of this data directory, which is not changed."""
+    """The ledgers in the archive and the log of this data directory. It reads a copy of them."""
     found: dict[tuple[int, str], dict[int, Envelope]] = {}
 
     def take(payload: bytes, _: object) -> None:
@@ -23,8 +25,7 @@ def read(data: Path) -> dict[int, Ledger]:
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(folder)
         shutil.copytree(data / "log", copy / "log")
-        for path in data.glob("archive.sqlite*"):
-            shutil.copy(path, copy)
+        _copy_archive(data, copy)
         Log.open(copy / "log", take).close()
         archive = Archive(copy / "archive.sqlite")
         found_bases = [snapshot.decode(data) for data in archive.bases()]
@@ -40,6 +41,15 @@ def read(data: Path) -> dict[int, Ledger]:
         for seq in itertools.takewhile(items.__contains__, itertools.count(first)):
             ledger.apply(items[seq])
     return ledgers
+
+
+def _copy_archive(data: Path, copy: Path) -> None:
+    """A running node may write meanwhile. Copies of the files would then not fit together."""
+    with (
+        closing(sqlite3.connect(f"{(data / 'archive.sqlite').as_uri()}?mode=ro", uri=True)) as source,
+        closing(sqlite3.connect(copy / "archive.sqlite")) as target,
+    ):
+        source.backup(target)
 
 
 def contents(data: Path) -> dict[int, tuple[dict[str, int], bytes]]:
