@@ -24,12 +24,14 @@ URLS = {"a": "http://127.0.0.1:8700", "b": "http://127.0.0.1:8710", "c": "http:/
 TASK = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
 PROJECT = f"collect-test-{uuid.uuid4().hex[:8]}"
 COMPOSE = f"podman-compose --in-pod false -p {PROJECT} -f examples/deploy/compose.yaml"
+IMAGE = f"localhost:5000/{PROJECT}"
 LOCAL = {
     "docker compose -f examples/deploy/compose.yaml": COMPOSE,
     "exec a": "exec -T a",
+    "registry.example/collect-node": IMAGE,
+    "podman push": "podman push --tls-verify=false",
 }
 """Parts of the commands in the README, and what replaces them on this host."""
-IMAGE = f"localhost:5000/{PROJECT}"
 PAUSE = (
     f"podman build -t {IMAGE}-pause -f - examples/deploy <<END\nFROM {IMAGE}\nENTRYPOINT sleep infinity\nEND",
     f"podman push {IMAGE}-pause localhost:5000/pause",
@@ -68,11 +70,8 @@ async def kubernetes(tmp_path: Path) -> AsyncIterator[Callable[[str], Awaitable[
     cluster = await asyncio.create_subprocess_exec(*apart, "sh", tmp_path / "tests/kubernetes.sh", cwd=folder)
 
     async def run(line: str) -> str:
-        line = line.replace("registry.example/collect-node", IMAGE).replace(
-            " push ", " push --tls-verify=false "
-        )
         inside = "" if line.startswith("podman build") else f"nsenter --net --target {cluster.pid} "
-        return await do(f"KUBECONFIG={folder}/kubeconfig {inside}sh -ec {shlex.quote(line)}")
+        return await do(f"KUBECONFIG={folder}/kubeconfig {inside}sh -ec {shlex.quote(_here(line))}")
 
     async def ready() -> bool:
         assert cluster.returncode is None, "tests/kubernetes.sh has ended; it says why above"
@@ -112,9 +111,8 @@ async def test_kubernetes_starts_replaces_adds_and_removes_nodes(
     await members(4)
     await kubernetes(f"{collect} drain collect-node-3; kubectl scale statefulset collect-node --replicas 3")
     await members(3)
-    assert [task["state"] for task in json.loads(await kubernetes(f"{collect} list -o json"))] == 4 * [
-        "succeeded"
-    ]
+    tasks = json.loads(await kubernetes(f"{collect} list -o json"))
+    assert [task["state"] for task in tasks] == 4 * ["succeeded"]
 
 
 @pytest.fixture
