@@ -66,20 +66,32 @@ def running(
 
 @contextlib.contextmanager
 def run_mongodb(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
-    """A server that speaks MongoDB's protocol. Yields its URL without a database."""
+    """A replica set of one member, which has transactions and change streams. Yields its URL without a database."""
     from pymongo import MongoClient
 
     port = port or free_ports(1)
-    command = [program("secantusd-py"), "--host", "127.0.0.1", "--port", str(port), "--log-level", "WARNING"]
+    data = folder / "data"
+    data.mkdir(exist_ok=True)
+    command = [
+        program("mongod"),
+        *(f"--dbpath={data}", f"--port={port}", "--bind_ip=127.0.0.1", "--nounixsocket", "--replSet=rs"),
+        *("--wiredTigerCacheSizeGB=0.25", "--setParameter=diagnosticDataCollectionEnabled=false"),
+        *("--setParameter=enableTestCommands=1", "--setParameter=shutdownTimeoutMillisForSignaledShutdown=0"),
+        *flags,
+    ]
     url = f"mongodb://127.0.0.1:{port}"
+    replica_set = {"_id": "rs", "members": [{"_id": 0, "host": f"127.0.0.1:{port}"}]}
 
     def answers() -> None:
         with MongoClient[dict[str, object]](
             url, directConnection=True, serverSelectionTimeoutMS=500
         ) as client:
-            client.admin.command("hello")
+            hello = client.admin.command("hello")
+            if "setName" not in hello:
+                client.admin.command("replSetInitiate", replica_set)
+            assert hello["isWritablePrimary"]
 
-    with running([*command, "--storage-path", str(folder / "data"), *flags], folder, answers):
+    with running(command, folder, answers):
         yield url
 
 
@@ -126,6 +138,41 @@ def run_mariadb(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
 @pytest.fixture(scope="session")
 def mariadb(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with run_mariadb(tmp_path_factory.mktemp("mariadb")) as url:
+        yield url
+
+
+# ---- MySQL
+
+
+@contextlib.contextmanager
+def run_mysql(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
+    """MySQL 8. Yields its URL without a database. The user root has no password. The binary log has whole rows."""
+    port = port or free_ports(1)
+    data = folder / "data"
+    server = [program("mysqld"), "--no-defaults", "--user=root", f"--datadir={data}", f"--tmpdir={folder}"]
+    if b"MariaDB" in subprocess.run([server[0], "--version"], check=True, capture_output=True).stdout:
+        pytest.skip("MySQL 8 is not installed: the program mysqld belongs to MariaDB")
+    server += ["--innodb-buffer-pool-size=32M", "--innodb-redo-log-capacity=16M", "--innodb-doublewrite=OFF"]
+    if not data.exists():
+        subprocess.run([*server, "--initialize-insecure"], check=True, capture_output=True)
+    command = [
+        *server,
+        *(f"--port={port}", "--bind-address=127.0.0.1", f"--socket={folder / 'sock'}", "--mysqlx=OFF"),
+        *("--log-bin=binlog", "--server-id=1", "--sync-binlog=0", "--innodb-flush-log-at-trx-commit=0"),
+        *("--performance-schema=OFF", *flags),
+    ]
+
+    def answers() -> None:
+        with socket.create_connection(("127.0.0.1", port), 1) as connection:
+            assert connection.recv(1)
+
+    with running(command, folder, answers):
+        yield f"mysql://root@127.0.0.1:{port}"
+
+
+@pytest.fixture(scope="session")
+def mysql8(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with run_mysql(tmp_path_factory.mktemp("mysql")) as url:
         yield url
 
 
