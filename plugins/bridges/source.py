@@ -30,7 +30,7 @@ from plugins.api import (
     Stream,
 )
 from plugins.bridges.process import Call, Process, ProgramOptions
-from plugins.digits import exact, to_json
+from plugins.digits import from_json, to_json
 from plugins.http.body import decode
 from plugins.options import about
 
@@ -40,7 +40,6 @@ NEAR = 10.0
 """The run starts within this many seconds after `warm`."""
 _SORTED = msgspec.json.Encoder(order="deterministic")
 """Some taps print the fields in a different order at each start."""
-_EXACTLY = msgspec.json.Decoder(float_hook=exact)
 _KINDS = {"integer": "integer", "number": "number", "boolean": "boolean", "object": "json", "array": "json"}
 _FORMATS = {"date-time": "timestamp", "date": "date"}
 
@@ -173,7 +172,7 @@ class ProgramSource:
             at.rows = 0
 
     async def _run(self, state: str, batcher: _Batcher) -> AsyncGenerator[Batch, None]:
-        call = await self.call(_EXACTLY.decode(state))
+        call = await self.call(from_json(state))
         async with Process(self.context, call) as process:
             async for lines in process.lines():
                 for batch in batcher.cut(
@@ -231,7 +230,7 @@ class CatalogSource(ProgramSource):
     async def catalog(self) -> list[Record]:
         key = self._key(call := self.discovery())
         if cached := await self.context.cache.get("catalog", [key]):
-            return list(_EXACTLY.decode(cached[key]))
+            return list(from_json(cached[key]))
         return await self._fresh_catalog(call, self.options.catalog_ttl)
 
     def _key(self, call: Call) -> str:

@@ -7,10 +7,8 @@ from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
 from typing import Any, Literal, NamedTuple
 
-import msgspec
-
 from plugins import formats, ordering
-from plugins.digits import EXACT, exact
+from plugins.digits import EXACT, exact, from_json
 
 Type = Literal["text", "integer", "number", "boolean", "date", "instant", "json"]
 DOMAINS: dict[str, int] = {
@@ -81,7 +79,7 @@ def cast(kind: Type, layout: formats.Layout) -> Cast:
                 functools.lru_cache(maxsize=1 << 16)(functools.partial(_instant, layout, kind == "date")),
             )
         case "json":
-            return Cast(kind, msgspec.json.decode)
+            return Cast(kind, from_json)
         case _:
             return Cast(kind, str)
 
@@ -129,8 +127,8 @@ def _integers(texts: Sequence[str]) -> list[Any]:
 
 def _numbers(texts: Sequence[str]) -> list[Any]:
     joined = "".join(texts)
-    if any(letter in joined for letter in "_nN") or max(map(len, texts)) > EXACT:  # Python reads "nan"
-        raise ValueError
+    if any(letter in joined for letter in "_nNeE") or max(map(len, texts)) > EXACT:
+        raise ValueError  # Python reads "nan", and rounds 1e400 to infinity
     return [int(text) if text.isdigit() else float(text) for text in texts]
 
 
@@ -142,11 +140,10 @@ def _number(layout: formats.Layout, text: str, *, whole: bool) -> int | float | 
     value: int | float = key[1]
     if isinstance(value, int):
         return value
-    if whole:
-        if value.is_integer():
-            return int(value)
+    number = exact(text) if layout is formats.STANDARD else value
+    if whole and number != int(number):
         raise ValueError
-    return exact(text) if layout is formats.STANDARD else value
+    return int(number) if whole else number
 
 
 def _boolean(text: str) -> bool:

@@ -28,6 +28,7 @@ _SPACE = re.compile(r"[ \t\r\n]*")
 _COMMA = re.compile(r"[ \t\r\n]*,[ \t\r\n]*")
 _decode = json.JSONDecoder().raw_decode
 _decode_exactly = json.JSONDecoder(parse_float=exact).raw_decode
+_decode_as_text = json.JSONDecoder(parse_float=str, parse_int=str).raw_decode
 _decoder = msgspec.json.Decoder()
 _decoder_exactly = msgspec.json.Decoder(float_hook=exact)
 BLOCK = 1 << 18
@@ -77,7 +78,7 @@ class Document:
         while True:
             self.next()
             try:
-                found, end = self._decode(self._text, self._at)
+                found, end = self._decode_value()
             except json.JSONDecodeError as error:
                 if len(self._text) - self._at > LONGEST or not self._fill():
                     raise self._damaged(error.msg, error.pos) from None
@@ -87,6 +88,16 @@ class Document:
                 if end < len(self._text) or not self._fill():  # a number may continue in the next block
                     self._at = end
                     return found
+
+    def _decode_value(self) -> tuple[Any, int]:
+        """The next value and its end. A value with a number that is out of range is `Rejected`."""
+        try:
+            return self._decode(self._text, self._at)
+        except json.JSONDecodeError:
+            raise
+        except ValueError:
+            end = _decode_as_text(self._text, self._at)[1]
+            return Rejected(self._text[self._at : end], "a number is out of range"), end
 
     def values(self, most: int) -> list[Any]:
         """The next elements of a list, but not its last one, and only what is in memory."""
@@ -109,7 +120,7 @@ class Document:
     def _values(self, most: int) -> list[Any]:
         found: list[Any] = []
         text, at, decode, comma = self._text, self._at, self._decode, _COMMA.match
-        with contextlib.suppress(json.JSONDecodeError, RecursionError):
+        with contextlib.suppress(ValueError, RecursionError):
             while len(found) < most:
                 value, end = decode(text, at)
                 behind = comma(text, end)
@@ -247,7 +258,9 @@ class JsonReader(Reader):
 
     def _reject(self, values: Sequence[Any], chunk: Chunk) -> None:
         for number, value in enumerate(values, self.position - len(values) + 1):
-            if not isinstance(value, dict):
+            if isinstance(value, Rejected):
+                chunk.rejected.append(Rejected(value.raw, f"{self._name}, record {number}: {value.reason}"))
+            elif not isinstance(value, dict):
                 reason = f"{self._name}, record {number}: this is not an object"
                 chunk.rejected.append(Rejected(value, reason, "not-an-object"))
 
@@ -263,6 +276,7 @@ class JsonCollector(FileCollector):
     Options = JsonOptions
     suffixes = (".json",)
     counted = True
+    typed = True
 
     def _reader(self, segment: Segment, choose: Choose | None) -> JsonReader:
         return JsonReader(segment, self._options, choose)

@@ -4,6 +4,7 @@ Every format becomes one JSON value, the *document*, so the same paths lead into
 XML is an object: elements by name, repeated ones as a list, attributes as `@name`, text next to them as `#text`.
 """
 
+import contextlib
 import csv
 import io
 import json
@@ -15,7 +16,7 @@ from xml.etree import ElementTree as ET
 
 import msgspec
 
-from plugins.digits import exact
+from plugins.digits import are_many, exact
 from plugins.files.lines import BOM
 
 Format = Literal["auto", "json", "jsonl", "csv", "xml"]
@@ -28,8 +29,6 @@ _TYPES = (
 _PAGE = re.compile(rb"\s*(<!--.*?-->\s*)*<(!doctype\s+html|html|head|body)\b", re.IGNORECASE | re.DOTALL)
 _UTF_16 = (b"\xff\xfe", b"\xfe\xff")
 _DELIMITERS = ",;\t|"
-_LONG = re.compile(rb"\.(?:\d{13}|(?<=\d{4}\.)\d{7}|(?<=\d{10}\.)\d)")
-"""Finds decimals of 16 digits and more, which a float may not hold. It begins with the point, because that is fast."""
 
 
 class Unreadable(ValueError):
@@ -79,7 +78,7 @@ def detect(body: bytes, content_type: str, path: str) -> Format:
 def decode(data: bytes) -> Any:
     """JSON with every digit kept: a decimal that no float holds exactly stays text. NaN and Infinity become null."""
     try:
-        return _exactly.decode(data) if _LONG.search(data) else msgspec.json.decode(data)
+        return _exactly.decode(data) if are_many(data) else msgspec.json.decode(data)
     except msgspec.DecodeError:
         if not re.search(rb"\b(NaN|Infinity)\b", data):
             raise
@@ -87,8 +86,10 @@ def decode(data: bytes) -> Any:
 
 
 def _number(text: str) -> float | str:
-    number = exact(text)
-    return number if isinstance(number, float) else text
+    with contextlib.suppress(ValueError):
+        if isinstance(number := exact(text), float):
+            return number
+    return text
 
 
 _exactly = msgspec.json.Decoder(float_hook=_number)

@@ -22,6 +22,7 @@ from asyncmy.cursors import SSCursor
 
 from plugins import ordering
 from plugins.api import CollectError, Permanent, Retryable
+from plugins.digits import from_json
 from plugins.sql.database import VALUE, Column, Database, Index, Page, Row, Table
 from plugins.sql.kinds import INT64
 from plugins.sql.place import Access, shown, tls_context, unreachable
@@ -74,7 +75,7 @@ _KINDS: dict[int, tuple[str, Callable[[Any], Any] | None]] = {
     TYPE.DATE: ("date", None),
     TYPE.TIME: ("time", trimmed),
     TYPE.BIT: ("integer", from_bits),
-    TYPE.JSON: ("json", msgspec.json.decode),
+    TYPE.JSON: ("json", from_json),
 }
 
 _CREDENTIALS = "check the user in the URL and the secret that `password` names"
@@ -233,7 +234,7 @@ class Mysql(Database):
                 return None
             raise
         for column in await self._json_columns(schema, name):
-            columns[column] = msgspec.structs.replace(columns[column], kind="json", json=msgspec.json.decode)
+            columns[column] = msgspec.structs.replace(columns[column], kind="json", json=from_json)
         indexes = _indexes(await self.rows(f"SHOW INDEX FROM {source}"))
         primary = indexes.pop("PRIMARY", None)
         return Table(

@@ -17,7 +17,7 @@ import asyncpg
 import msgspec
 
 from plugins.api import CollectError, Permanent, Record, Retryable
-from plugins.digits import to_json
+from plugins.digits import from_json, to_json
 from plugins.sql.database import VALUE, Column, Database, Index, Page, Row, Table, upserting
 from plugins.sql.place import Access, shown, tls_context, unreachable
 from plugins.sql.values import as_text, decimal, finite, from_base64, iso, single, to_base64
@@ -41,7 +41,7 @@ Json = Callable[[Any], Any] | None
 _NATIVE: dict[str, tuple[str, Json]] = {
     **dict.fromkeys(("int2", "int4", "int8", "oid"), ("integer", None)),
     **dict.fromkeys(("text", "varchar", "bpchar", "name"), ("text", None)),
-    **dict.fromkeys(("json", "jsonb"), ("json", msgspec.json.decode)),
+    **dict.fromkeys(("json", "jsonb"), ("json", from_json)),
     "bool": ("boolean", None),
     "bytea": ("binary", to_base64),
     "float4": ("number", single),
