@@ -4,7 +4,7 @@
     jsonl        collector and sink for JSON Lines
     json_source  collector for JSON documents
     text         collector for lines of text, such as logs
-    parquet      collector and sink for Parquet
+    parquet      collector and sink for Parquet; parquet_values converts the columns that it reads
     source       what all collectors share: planning shards, resuming from a position
     dialect      how a CSV file is written: the options, and what its first lines show
     csv_reader   reads the records of CSV files

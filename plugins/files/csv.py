@@ -15,9 +15,10 @@ import itertools
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
-from plugins.api import Position, Record, RecordError, SinkContext
+from plugins.api import Permanent, Position, Record, RecordError, SinkContext
 from plugins.digits import to_json
 from plugins.erasure import Erasure
+from plugins.files.casts import cast
 from plugins.files.csv_reader import WIDEST, CsvReader
 from plugins.files.dialect import CsvOptions
 from plugins.files.lines import blocks, cuts, line_cuts, targets, whole_lines
@@ -27,6 +28,7 @@ from plugins.files.shards import Segment
 from plugins.files.sink import BLOCK, FileSink, FileSinkOptions
 from plugins.files.source import Choose, FileCollector
 from plugins.files.store import NewFile
+from plugins.formats import STANDARD, layout
 from plugins.options import InvalidOption, about
 
 
@@ -39,6 +41,19 @@ class CsvCollector(FileCollector):
 
     def _reader(self, segment: Segment, choose: Choose | None) -> CsvReader:
         return CsvReader(segment, self._options, choose)
+
+    def _partition_values(self, unit: Unit, flags: str) -> Record:
+        """The option `types` applies to partition columns too."""
+        values, options = super()._partition_values(unit, flags), self._options
+        for name in values.keys() & options.types.keys():
+            written = layout(options.formats[name]) if name in options.formats else STANDARD
+            (values[name],), fits = cast(options.types[name], written).column([values[name]])
+            if not fits:
+                raise Permanent(
+                    f"{unit.name}: the partition folder {name}: {values[name]}; correct types or formats",
+                    code="type",
+                )
+        return values
 
     def _cuts(self, segment: Segment, wanted: int) -> list[int]:
         unit = segment.unit

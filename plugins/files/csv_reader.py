@@ -19,6 +19,7 @@ from plugins.files.casts import DOMAINS, Cast, cast
 from plugins.files.charset import recoded
 from plugins.files.dialect import CsvOptions
 from plugins.files.lines import BOM, Text, blocks, last_lines, line_end_of, read_some, without_last
+from plugins.files.partitions import parse_folders
 from plugins.files.rows import records_of
 from plugins.files.shards import Segment
 from plugins.files.source import SAMPLE, Choose, Chunk, Reader
@@ -60,7 +61,10 @@ class CsvReader(Reader):
             self._header, self.columns = self._read_header()
             self._pull(options.skip_below_header)
             sample = self._sample()
-            self._casts = [(self.columns.index(name), self._cast(name, sample)) for name in options.types]
+            folders = parse_folders(segment.unit) if options.hive_partitioning else {}
+            typed = [name for name in options.types if name in self.columns or name not in folders]
+            casts = {name: self._cast(name, sample) for name in typed if self.columns}
+            self._casts = [(self.columns.index(name), change) for name, change in casts.items()]
             self._index = 0
             if choose is not None and self.columns:
                 self.selection = choose(lambda field: self._values(field, sample))

@@ -61,6 +61,7 @@ class JsonlCollector(LineCollector):
     Options = JsonlOptions
     Reader = JsonlReader
     suffixes = (".jsonl", ".ndjson", ".json")
+    typed = True
 
     def _end_of_lines(self, unit: Unit) -> int:
         """A last line without a line end is complete if it is a JSON object."""

@@ -1,29 +1,30 @@
 """Parquet files as source and sink. Needs the extra `parquet`.
 
-Source. Times become text as in RFC 3339, binary values Base64, and decimals `decimal.Decimal`. Positions count rows.
+Source. `plugins.files.parquet_values` converts the values. Positions count rows. The row groups say how many rows
+there are, because some writers leave the total in the footer at 0. Page checksums are verified if the file has them.
 
 Sink. The first batch with a field decides the type of its column, unless the option `types` does. The source may say
 which texts are times. Lists and objects become JSON text. A record with a value that does not fit is refused. If a
 field first appears later, the next part has one more column.
 """
 
-import base64
 import contextlib
+import functools
 import itertools
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Annotated, Any
 
 from plugins import ordering
-from plugins.api import Batch, Permanent, Position, Record, RecordError, SinkContext
+from plugins.api import Batch, Dropped, Permanent, Position, Record, RecordError, SinkContext
 from plugins.digits import to_json
 from plugins.erasure import Erasure
 from plugins.files.casts import Type
 from plugins.files.commits import PartFile
 from plugins.files.lines import cuts, targets
 from plugins.files.parts import Part
+from plugins.files.places import CORRUPT, failure
 from plugins.files.shards import Segment
 from plugins.files.sink import FileSink, FileSinkOptions
 from plugins.files.source import SAMPLE, Choose, Chunk, FileCollector, FileOptions, Reader
@@ -57,20 +58,19 @@ class ParquetReader(Reader):
 
     def __init__(self, segment: Segment, choose: Choose | None) -> None:
         import pyarrow as pa
-        import pyarrow.parquet as pq
 
         super().__init__(segment.unit)
         self.position = segment.start or 0
         try:
-            stream = self._life.enter_context(segment.unit.open())
-            try:
-                self._file = self._life.enter_context(
-                    pq.ParquetFile(pa.PythonFile(stream, mode="r"), buffer_size=BUFFER, pre_buffer=False)
+            stream = pa.PythonFile(self._life.enter_context(segment.unit.open()), mode="r")
+            with self._reporting_damage():
+                self._open(stream)
+            total = sum(group.num_rows for group in self.groups)
+            if self._file.metadata.num_rows > total:
+                raise self._damaged(
+                    f"its footer counts {self._file.metadata.num_rows} rows, but it has {total}"
                 )
-            except pa.ArrowInvalid as error:
-                raise self._damaged(error) from None
-            self.groups = [self._file.metadata.row_group(n) for n in range(self._file.num_row_groups)]
-            self._end = self._file.metadata.num_rows if segment.end is None else segment.end
+            self._end = total if segment.end is None else segment.end
             if choose is not None:
                 self.selection = choose(self._sample)
             self._batches = self._from(self.position)
@@ -79,13 +79,26 @@ class ParquetReader(Reader):
             self.close()
             raise
 
-    def _read(self, count: int, chunk: Chunk) -> None:
-        import pyarrow as pa
+    def _open(self, stream: "pa.PythonFile") -> None:
+        import pyarrow.parquet as pq
 
-        try:
+        from plugins.files.parquet_values import check_names
+
+        open_file = functools.partial(
+            pq.ParquetFile, stream, buffer_size=BUFFER, pre_buffer=False, page_checksum_verification=True
+        )
+        self._file = self._life.enter_context(open_file(coerce_int96_timestamp_unit="ms"))
+        self.groups = [self._file.metadata.row_group(n) for n in range(self._file.num_row_groups)]
+        self._names: list[str] = self._file.schema_arrow.names
+        check_names(self._names)
+        self._wrapped = open_file(metadata=self._file.metadata, coerce_int96_timestamp_unit="ns")
+        pairs = zip(self._file.schema_arrow, self._wrapped.schema_arrow, strict=True)
+        self._int96 = [field.name for field, wrapped in pairs if field.type != wrapped.type]
+        """The columns that contain INT96 values. They are read a second time, from `_wrapped`."""
+
+    def _read(self, count: int, chunk: Chunk) -> None:
+        with self._reporting_damage():
             batch = self._rest or next(self._batches, None)
-        except (pa.ArrowException, OSError) as error:
-            raise self._damaged(error) from None
         if batch is None:
             return
         self._rest = batch.slice(count) if batch.num_rows > count else None
@@ -93,91 +106,83 @@ class ParquetReader(Reader):
         chunk.scanned += batch.num_rows
         chunk.size += batch.nbytes
         self.position += batch.num_rows
-        self._keep(records_of(batch), chunk)
+        self._keep(self._convert(batch, chunk), chunk)
 
     def _from(self, start: int) -> "Iterator[pa.RecordBatch]":
         """The rows from `start` on."""
         first = 0
         for number, group in enumerate(self.groups):
-            if first + group.num_rows > start:
-                at = first
-                for batch in self._file.iter_batches(batch_size=ROWS, row_groups=[number]):
-                    if at + batch.num_rows > start:
-                        yield batch.slice(max(start - at, 0))
-                    at += batch.num_rows
-            first += group.num_rows
+            at, first = first, first + group.num_rows
+            if first <= start:
+                continue
+            for batch in self._read_group(number):
+                if rest := batch.slice(max(start - at, 0)):
+                    yield rest
+                at += batch.num_rows
+            if at != first:
+                raise self._damaged(
+                    f"row group {number} does not have the {group.num_rows} rows that it declares"
+                )
+
+    def _read_group(self, number: int) -> "Iterator[pa.RecordBatch]":
+        """The rows of a row group. The second reading of the INT96 columns follows the columns of the file."""
+        batches = self._file.iter_batches(batch_size=ROWS, row_groups=[number])
+        if not self._int96:
+            yield from batches
+            return
+        twins = self._wrapped.iter_batches(batch_size=ROWS, row_groups=[number], columns=self._int96)
+        twin = None
+        for batch in batches:
+            rest = batch
+            while rest:  # Arrow cuts a batch of very large values, so the two readings may differ in length
+                twin = twin or next(twins)
+                joined = rest.slice(0, twin.num_rows)
+                for name in self._int96:
+                    joined = joined.append_column(name, twin.column(name).slice(0, joined.num_rows))
+                yield joined
+                rest, twin = rest.slice(joined.num_rows), twin.slice(joined.num_rows)
+
+    def _convert(self, batch: "pa.RecordBatch", chunk: Chunk) -> list[Record]:
+        from plugins.files.parquet_values import ColumnConverter
+
+        wrapped = dict(zip(self._int96, batch.columns[len(self._names) :], strict=True))
+        columns = []
+        for name, column in zip(self._names, batch.columns, strict=False):
+            converter = ColumnConverter()
+            with self._reporting_damage(f"column {name!r}: "):
+                columns.append(converter.convert(column, wrapped.get(name)))
+            if converter.not_finite and self._reports:
+                reason = "NaN or infinity was stored as null"
+                chunk.dropped.append(Dropped(reason, converter.not_finite, name, expected=True))
+        return [dict(zip(self._names, row, strict=True)) for row in zip(*columns, strict=True)]
 
     def _sample(self, field: str) -> list[Any]:
         """The first values of a field. Raises Permanent if there is no such field."""
         from plugins.selection import check_field
 
-        check_field(field, self._file.schema_arrow.names, self._name)
-        first = next(self._from(0), None)
-        return [] if first is None else [record[field] for record in records_of(first.slice(0, SAMPLE))]
+        check_field(field, self._names, self._name)
+        with self._reporting_damage():
+            first = next(self._from(0), None)
+        records = [] if first is None else self._convert(first.slice(0, SAMPLE), Chunk())
+        return [record[field] for record in records]
 
-    def _damaged(self, error: BaseException) -> Permanent:
-        return Permanent(f"{self._name}: this is not a valid Parquet file ({error})", code="source-damaged")
+    @contextlib.contextmanager
+    def _reporting_damage(self, where: str = "") -> Iterator[None]:
+        import pyarrow as pa
 
+        try:
+            yield
+        except (pa.ArrowException, ValueError, OverflowError, OSError, *CORRUPT) as error:
+            if isinstance(error, OSError) and error.errno is not None:
+                raise failure(self._name, error) from error
+            raise self._damaged(f"{where}{error}") from None
 
-def records_of(batch: "pa.RecordBatch") -> list[Record]:
-    """The rows as JSON values."""
-    import pyarrow as pa
-
-    columns = [_simple(column) for column in batch.columns]
-    records: list[Record] = pa.RecordBatch.from_arrays(columns, names=batch.schema.names).to_pylist()
-    others = [
-        name for name, column in zip(batch.schema.names, columns, strict=True) if not _is_simple(column)
-    ]
-    for name in others:
-        for record in records:
-            record[name] = _plain(record[name])
-    return records
-
-
-def _simple(column: "pa.Array") -> "pa.Array":
-    """The column with times as text, and with null for NaN and infinity."""
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
-    kind = column.type
-    if pa.types.is_dictionary(kind):
-        return _simple(column.dictionary_decode())
-    if pa.types.is_timestamp(kind):
-        utc = column if kind.tz is None else pc.cast(column, pa.timestamp(kind.unit, "UTC"))
-        text = pc.replace_substring(pc.cast(utc, pa.string()), " ", "T", max_replacements=1)
-        text = pc.replace_substring_regex(text, r"(\.\d*?)0+(Z?)$", r"\1\2")
-        return pc.replace_substring_regex(text, r"\.(Z?)$", r"\1")
-    if pa.types.is_date(kind) or pa.types.is_time(kind):
-        return pc.cast(column, pa.string())
-    return pc.if_else(pc.is_finite(column), column, None) if pa.types.is_floating(kind) else column
-
-
-def _is_simple(column: "pa.Array") -> bool:
-    """Whether Python has JSON values for the column."""
-    import pyarrow as pa
-
-    kind, types = column.type, pa.types
-    texts = types.is_string(kind) or types.is_large_string(kind)
-    return bool(texts or types.is_integer(kind) or types.is_floating(kind) or types.is_boolean(kind))
-
-
-def _plain(value: Any) -> Any:
-    """A value of any type, also within lists and objects, as a JSON value."""
-    match value:
-        case bytes():
-            return base64.b64encode(value).decode()
-        case datetime() if value.tzinfo is not None:
-            return value.astimezone(UTC).isoformat().replace("+00:00", "Z")
-        case dict():
-            return {str(key): _plain(item) for key, item in value.items()}
-        case list() | tuple():
-            return [_plain(item) for item in value]
-        case float():
-            return value if math.isfinite(value) else None
-        case None | str() | int() | Decimal():
-            return value
-        case _:
-            return value.isoformat() if hasattr(value, "isoformat") else str(value)
+    def _damaged(self, reason: str) -> Permanent:
+        return Permanent(
+            f"{self._name}: this is not a valid Parquet file, or pyarrow cannot read it ({reason}); write it again, "
+            "or leave it out of path",
+            code="source-damaged",
+        )
 
 
 class ParquetCollector(FileCollector):
@@ -187,6 +192,7 @@ class ParquetCollector(FileCollector):
     suffixes = (".parquet",)
     most = ROWS
     counted = True
+    typed = True
 
     def _reader(self, segment: Segment, choose: Choose | None) -> ParquetReader:
         return ParquetReader(segment, choose)

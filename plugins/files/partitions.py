@@ -1,12 +1,20 @@
-"""Distributes records over folders by the values of their fields: `country=DE/`, as Hive, Spark and DuckDB expect."""
+"""Hive partitioning: folders such as `country=DE/`, as Hive, Spark and DuckDB write and expect them.
 
+A sink distributes records over such folders by the values of their fields. A source adds the values in the folder names
+to the records, because most writers store a partition column nowhere else.
+"""
+
+import itertools
 import re
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
+from urllib.parse import unquote
 
 from plugins import ordering
-from plugins.api import Permanent, Record, RecordError
-from plugins.digits import to_json
+from plugins.api import Dropped, Permanent, Record, RecordError
+from plugins.digits import text_of, to_json
+from plugins.files.places import Unit
 from plugins.options import InvalidOption
 
 UNITS = {"year": 4, "month": 7, "day": 10, "hour": 13}
@@ -15,6 +23,55 @@ NULL = "__HIVE_DEFAULT_PARTITION__"
 LONGEST = 200
 MOST_FOLDERS = 10_000
 _SPECIAL = re.compile(r'[\x00-\x1f\x7f"#%\'*/:=?\\{\[\]^]|^\.')
+_ROOT = re.compile(r"^(?:\w+://[^/]*/|[^/:]*:)")
+_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
+INTEGER_FLAGS = "abcdefghijklm"
+"""The flags in the key of a shard which say that the first, second, ... partition column holds integers."""
+
+
+def parse_folders(unit: Unit) -> dict[str, Any]:
+    """The partition columns in the path of a file, with their values as text or None."""
+    folders = [*_ROOT.sub("", unit.file.name).split("/")[:-1], *(unit.member or "").split("/")[:-1]]
+    pairs = (folder.partition("=") for folder in folders)
+    return {
+        unquote(name): None if value == NULL else unquote(value)
+        for name, sign, value in pairs
+        if name and sign
+    }
+
+
+def flag_integer_columns(units: Iterable[Unit]) -> str:
+    """The flags of the partition columns that hold integers in all files. `007` is text, to keep its zeros."""
+    columns = itertools.zip_longest(*(parse_folders(unit).values() for unit in units))
+    return "".join(
+        flag
+        for flag, values in zip(INTEGER_FLAGS, columns, strict=False)
+        if all(value is None or _INTEGER.fullmatch(value) for value in values)
+    )
+
+
+def convert_integer_columns(values: Mapping[str, Any], flags: str) -> dict[str, Any]:
+    """The partition values of a file, with integers in the columns that `flags` names."""
+    integers = {name for flag, name in zip(INTEGER_FLAGS, values, strict=False) if flag in flags}
+    return {name: int(value) if value and name in integers else value for name, value in values.items()}
+
+
+def add_partition_values(records: Sequence[Record], values: Mapping[str, Any]) -> list[Dropped]:
+    """Add the values of the folders to the records, and report the values that were not used.
+
+    A value in the file has priority: it has its type, and it may be more precise than the name of the folder.
+    """
+    unused = []
+    for name, value in values.items():
+        own = Counter(text_of(record[name]) for record in records if record.get(name) is not None)
+        expected = ordering.parse(text_of(value))
+        if count := sum(count for text, count in own.items() if ordering.parse(text) != expected):
+            reason = "a partition folder's value was not used, because the file has another one"
+            unused.append(Dropped(reason, count, f"{name}={text_of(value)}", expected=True))
+        for record in records:
+            if record.get(name) is None:
+                record[name] = value
+    return unused
 
 
 def check_partition(wanted: Sequence[str]) -> None:

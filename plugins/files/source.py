@@ -14,6 +14,7 @@ file was replaced, the next incremental run reads it again and keeps the rows ab
 import asyncio
 import bisect
 import contextlib
+import functools
 import itertools
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
@@ -42,6 +43,12 @@ from plugins.files.bucket import S3
 from plugins.files.casts import kind_of
 from plugins.files.notes import Unread, unread
 from plugins.files.packing import READABLE, Compression, Unsupported, codec_by_suffix, detect_codec
+from plugins.files.partitions import (
+    add_partition_values,
+    convert_integer_columns,
+    flag_integer_columns,
+    parse_folders,
+)
 from plugins.files.places import Packing, Place, Unit, unfinished, unit_of, units
 from plugins.files.shards import Segment, bundles, content_of, fixed, flags_of, nothing_of, parts_of, shard
 from plugins.formats import check_layouts
@@ -90,6 +97,9 @@ class FileOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     file_field: Annotated[
         str, about("A field for the name of the file, without the fixed folders in `path`.", "file")
     ] = ""
+    hive_partitioning: Annotated[
+        bool, about("Add a field for each folder in the path that has a name like `country=DE`.", False)
+    ] = True
     formats: Annotated[
         dict[str, str],
         about(
@@ -188,6 +198,50 @@ class Reader:
         return self.selection is None or self.selection.reports
 
 
+class PartitionReader(Reader):
+    """Adds the values of partition folders to the records of another reader.
+
+    `field`: the field by which `choose` selects records. If it is a partition column, the other reader does not see
+    it, so the records are selected here.
+    """
+
+    def __init__(
+        self,
+        open_reader: Callable[[Choose | None], Reader],
+        values: Record,
+        choose: Choose | None,
+        field: str,
+    ) -> None:
+        self._open_reader, self._values = open_reader, values
+        self._selects = choose is not None and field in values
+        if choose is not None and self._selects:
+            self.selection = choose(self._sample)
+            self._reader = open_reader(None)
+            self._reader.selection = Selection(field, None, reports=self._reports)
+        else:
+            self._reader = open_reader(choose)
+            self.selection = self._reader.selection
+        self.position = self._reader.position
+
+    def close(self) -> None:
+        self._reader.close()
+
+    def take(self, most: int, size: int) -> Chunk:
+        chunk = self._reader.take(most, size)
+        self.position = self._reader.position
+        chunk.dropped += add_partition_values(chunk.records, self._values)
+        if self._selects:
+            records, chunk.records = chunk.records, []
+            self._keep(records, chunk)
+        return chunk
+
+    def _sample(self, field: str) -> list[Any]:
+        with contextlib.closing(self._open_reader(None)) as reader:
+            records = reader.take(SAMPLE, 1 << 20).records
+        add_partition_values(records, self._values)
+        return ordering.values_of(records, field)
+
+
 class FileCollector:
     """Everything a file collector needs except the format. Subclasses implement `_reader` and `_cuts`."""
 
@@ -199,12 +253,15 @@ class FileCollector:
     """Records of a batch."""
     counted = False
     """Whether positions are numbers of records in plain files too, because the format has no lines."""
+    typed = False
+    """Whether the format has numbers. Partition columns are then integers if all their values are."""
     notes: dict[str, Any] = {}  # noqa: RUF012 -- replaced by `plan`
     """How far the plan reads each file; see `plugins.files.notes`."""
     _options: Any
 
     def __init__(self) -> None:
         self._open: list[Place] = []
+        self._column_flags = ""
 
     @staticmethod
     def paths(options: FileOptions) -> tuple[str, ...]:
@@ -253,8 +310,10 @@ class FileCollector:
 
     def _first(self) -> list[Record]:
         """The first records of the first file that has any."""
-        for unit in units(self._place, self._packing):
-            reader = self._reader(Segment(unit), None)
+        inputs = units(self._place, self._packing)
+        flags = self._flag_columns(inputs)
+        for unit in inputs:
+            reader = self._open_segment(Segment(unit), None, "", flags)
             try:
                 if found := reader.take(SAMPLE, 1 << 20).records:
                     return found
@@ -269,10 +328,12 @@ class FileCollector:
         """The batches of the shard. If the shard selects rows, a batch may hold none and only move the position."""
         position = context.resume
         bundle, most = isinstance(context.shard.end, list), min(context.batch_records, self.most)
-        segments = self._segments(context)
+        segments, flags = self._segments(context), flags_of(context.shard)
+        bound = context.request.range or context.request.since
+        field = bound.field if bound else ""
         while found := await self._do(next, segments, None):
             number, segment = found
-            reader = await self._do(self._reader, segment, self._choose(context))
+            reader = await self._do(self._open_segment, segment, self._choose(context), field, flags)
             reader.structs = context.structs and reader.selection is None and not self._options.file_field
             try:
                 while (chunk := await self._do(reader.take, most, context.batch_bytes)).scanned:
@@ -299,6 +360,18 @@ class FileCollector:
     async def _do(self, work: Callable[..., Result], *arguments: Any) -> Result:
         """Call a function that reads. For remote files it runs in a thread, because it blocks."""
         return await asyncio.to_thread(work, *arguments) if self._distant else work(*arguments)
+
+    def _open_segment(self, segment: Segment, choose: Choose | None, field: str, flags: str) -> Reader:
+        """A reader whose records include the partition columns. `field`: the field by which `choose` selects."""
+        values = self._partition_values(segment.unit, flags) if self._options.hive_partitioning else {}
+        open_reader = functools.partial(self._reader, segment)
+        return PartitionReader(open_reader, values, choose, field) if values else open_reader(choose)
+
+    def _partition_values(self, unit: Unit, flags: str) -> Record:
+        return convert_integer_columns(parse_folders(unit), flags)
+
+    def _flag_columns(self, inputs: Sequence[Unit]) -> str:
+        return flag_integer_columns(inputs) if self.typed and self._options.hive_partitioning else ""
 
     def _reader(self, segment: Segment, choose: Choose | None) -> Reader:
         """Open the segment. Raises CollectError."""
@@ -342,6 +415,7 @@ class FileCollector:
 
     def _plan(self, request: CollectRequest) -> list[ShardPlan]:
         found = units(self._place, self._packing)
+        self._column_flags = self._flag_columns(found)
         wanted = request.hints.get("shards")
         size = sum(unit.size for unit in found) / wanted if wanted else PART
         if request.mode == "full":
@@ -396,7 +470,7 @@ class FileCollector:
                 ([part] for one in some for part in self._parts(one, size)) if large else bundles(some, size)
             )
         return [
-            shard(number, group, flags=flags, covers=covers, mean=size)
+            shard(number, group, flags=flags + self._column_flags, covers=covers, mean=size)
             for number, group in enumerate(groups, first)
         ]
 
@@ -435,7 +509,7 @@ class FileCollector:
         pieces. A packed file is unpacked from its beginning for each piece, so it gets only one piece.
         """
         finder = SliceFinder(field, slices, self._options.formats)
-        reader = self._reader(segment, finder.choose)
+        reader = self._open_segment(segment, finder.choose, field, self._column_flags)
         most = MOST_SPANS if segment.unit.plain else 1
         size = max(SCAN_BYTES[0], SCAN_BYTES[1] // max(16, len(slices)))
         first = reader.position

@@ -50,7 +50,7 @@ async def test_values_of_all_types_become_json(tmp_path: Path) -> None:
         "price": Decimal("1.50"),
         "data": "AP8=",
         "half": None,
-        "more": {"at": "2024-01-31T10:00:00.120000Z", "list": ["YQ=="]},
+        "more": {"at": "2024-01-31T10:00:00.12Z", "list": ["YQ=="]},
         "kind": "a",
     }
     assert second == {name: {"half": 0.5, "kind": "b"}.get(name) for name in first}

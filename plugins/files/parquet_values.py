@@ -1,0 +1,170 @@
+"""Converts the columns of a Parquet file to the values of records, without rounding.
+
+A value is converted in the same way at any depth of structs, lists and maps. Times are formatted by Arrow or from their
+integer values, never through `datetime`, which has neither nanoseconds nor years after 9999.
+
+INT96. This legacy type holds a day and the nanoseconds within it, which is more than any Arrow timestamp can. Read as
+nanoseconds, a time outside of the years 1677 to 2262 wraps around; read as milliseconds, it loses digits. So such a
+column is read both ways, and the two results together give the exact time.
+"""
+
+import base64
+import itertools
+from collections.abc import Sequence
+from datetime import date, timedelta
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+_NANOSECONDS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
+_DAY = 86_400 * 10**9
+_EPOCH = date(1970, 1, 1).toordinal()
+_JULIAN_EPOCH = 2_440_588
+"""The Julian day of 1970-01-01."""
+_DAYS_IN_400_YEARS = 146_097
+"""The Gregorian calendar repeats after this many days."""
+_LISTS = (pa.ListType, pa.LargeListType, pa.FixedSizeListType, pa.ListViewType, pa.LargeListViewType)
+
+
+class ColumnConverter:
+    """Converts Arrow arrays. `not_finite`: how many NaN and infinite values became null, because JSON has neither."""
+
+    def __init__(self) -> None:
+        self.not_finite = 0
+
+    def convert(self, column: pa.Array, wrapped: pa.Array | None = None) -> list[Any]:
+        """The values of a column. Raises ValueError, OverflowError or an error of Arrow.
+
+        `wrapped`: the same column with its INT96 values read as nanoseconds, if it has any.
+        """
+        kind, types = column.type, pa.types
+        if not column:
+            return []
+        if types.is_dictionary(kind):
+            return self.convert(column.dictionary_decode(), wrapped)
+        if isinstance(kind, pa.UuidType):
+            return [None if value is None else str(value) for value in column.to_pylist()]
+        if isinstance(kind, pa.BaseExtensionType) and not isinstance(kind, pa.Bool8Type):
+            return self.convert(column.storage, wrapped and wrapped.storage)
+        if types.is_struct(kind):
+            return self._convert_struct(column, wrapped)
+        if types.is_map(kind):
+            maps = self.convert(_as_entries(column), wrapped and _as_entries(wrapped))
+            return [items and [list(item.values()) for item in items] for items in maps]
+        if isinstance(kind, _LISTS):
+            items = iter(self.convert(column.flatten(), wrapped and wrapped.flatten()))
+            lengths = pc.list_value_length(column).to_pylist()
+            return [None if length is None else list(itertools.islice(items, length)) for length in lengths]
+        if wrapped is not None and wrapped.type != kind:
+            return _format_int96(column, wrapped)
+        if types.is_temporal(kind):
+            return _format_times(column)
+        if types.is_floating(kind):
+            return self._convert_floats(column.cast(pa.float64()))
+        values: list[Any] = column.to_pylist()
+        if isinstance(next((value for value in values if value is not None), None), bytes):
+            return [None if value is None else base64.b64encode(value).decode() for value in values]
+        return values
+
+    def _convert_struct(self, column: pa.Array, wrapped: pa.Array | None) -> list[Any]:
+        names = [field.name for field in column.type]
+        check_names(names)
+        twins = wrapped.flatten() if wrapped else itertools.repeat(None)
+        rows = zip(*map(self.convert, column.flatten(), twins), strict=True)
+        return [
+            dict(zip(names, row, strict=True)) if valid else None
+            for row, valid in zip(rows, column.is_valid().to_pylist(), strict=True)
+        ]
+
+    def _convert_floats(self, column: pa.Array) -> list[Any]:
+        finite = pc.if_else(pc.is_finite(column), column, None)
+        self.not_finite += finite.null_count - column.null_count
+        return list(finite.to_pylist())
+
+
+def check_names(names: Sequence[str]) -> None:
+    """Raises ValueError if a name occurs twice: a record could hold only one of the values."""
+    if len(set(names)) < len(names):
+        repeated = next(name for name in names if names.count(name) > 1)
+        raise ValueError(f"two columns are named {repeated!r}")
+
+
+def _as_entries(column: pa.Array) -> pa.Array:
+    """A map as a list of structs."""
+    return column.cast(pa.list_(pa.struct([column.type.key_field, column.type.item_field])))
+
+
+def _format_times(column: pa.Array) -> list[Any]:
+    kind = column.type
+    if pa.types.is_duration(kind):
+        return [None if value is None else _format_duration(value) for value in _to_nanoseconds(column)]
+    zone = "Z" if getattr(kind, "tz", None) else ""
+    if pa.types.is_timestamp(kind):
+        text = pc.cast(column.view(pa.timestamp(kind.unit)), pa.string())
+        text = pc.replace_substring(text, " ", "T", max_replacements=1)
+        text = pc.replace_substring_regex(text, r"(\.\d*[1-9])0*$|\.0*$", r"\1", max_replacements=1)
+        text = pc.binary_join_element_wise(text, zone, "")
+    else:
+        text = pc.cast(column, pa.string())
+    if not pc.any(
+        pc.starts_with(text, "<")
+    ).as_py():  # Arrow prints "<value out of range>" after the year 32767
+        return list(text.to_pylist())
+    if pa.types.is_time(kind):
+        raise ValueError("a time of day is not between 00:00 and 24:00")
+    if pa.types.is_date(kind):
+        days = column.cast(pa.date32()).view(pa.int32()).to_pylist()
+        return [None if day is None else _format_date(day) for day in days]
+    return [None if value is None else _format_timestamp(value) + zone for value in _to_nanoseconds(column)]
+
+
+def _to_nanoseconds(column: pa.Array) -> list[int | None]:
+    factor = _NANOSECONDS[column.type.unit]
+    return [None if value is None else value * factor for value in column.view(pa.int64()).to_pylist()]
+
+
+def _format_int96(column: pa.Array, wrapped: pa.Array) -> list[Any]:
+    if _fits_nanoseconds(column):
+        return _format_times(wrapped)
+    return [
+        None if rough is None or fine is None else _format_timestamp(_restore_int96(rough, fine))
+        for rough, fine in zip(_to_nanoseconds(column), _to_nanoseconds(wrapped), strict=True)
+    ]
+
+
+def _fits_nanoseconds(column: pa.Array) -> bool:
+    largest = pc.max(pc.abs(column.view(pa.int64()))).as_py() or 0
+    return bool((largest + 1) * _NANOSECONDS[column.type.unit] < 2**63)
+
+
+def _restore_int96(rough: int, wrapped: int) -> int:
+    """Nanoseconds since 1970, from a value that is rounded down and a value that is only right modulo 2**64."""
+    exact = rough + (wrapped - rough) % 2**64
+    if exact // _DAY + _JULIAN_EPOCH < 2**31:
+        return exact
+    # Arrow reads the day and the nanoseconds as unsigned. Spark writes both as negative numbers for a time before
+    # the first Julian day, and for the last years of its own range, where its microseconds overflow.
+    signed = exact - 2**32 * _DAY - (2**64 if exact % _DAY else 0)
+    return signed + 2**64 * 1000 if signed < -(2**63) * 1000 else signed
+
+
+def _format_date(days: int) -> str:
+    cycles, rest = divmod(days + _EPOCH - 1, _DAYS_IN_400_YEARS)
+    day = date.fromordinal(rest + 1)
+    year = day.year + 400 * cycles
+    return f"{'-' if year < 0 else ''}{abs(year):04}-{day:%m-%d}"
+
+
+def _format_timestamp(nanoseconds: int) -> str:
+    days, rest = divmod(nanoseconds, _DAY)
+    seconds, fraction = divmod(rest, 10**9)
+    time = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}.{fraction:09}"
+    return f"{_format_date(days)}T{time.rstrip('0').rstrip('.')}"
+
+
+def _format_duration(nanoseconds: int) -> str:
+    """As Python prints a `timedelta`, with three more digits if there are nanoseconds."""
+    seconds, fraction = divmod(nanoseconds, 10**9)
+    digits = f".{fraction:09}".removesuffix("000") if fraction else ""
+    return f"{timedelta(seconds=seconds)}{digits}"
