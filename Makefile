@@ -26,7 +26,7 @@ export PYTHONDONTWRITEBYTECODE =
 help:
 	@echo "make demo   start three nodes here, collect real input through them, kill one, compare the result"
 	@echo "make test   run the tests (tests that need root or ../shared are skipped, with a reason, if it is missing)"
-	@echo "make servers  install servers that speak S3 and MongoDB, for the tests that need them"
+	@echo "make servers  install MongoDB, MySQL 8 and SeaweedFS (S3) for the tests that need them (needs micromamba)"
 	@echo "make check  ruff, mypy, the import rules, the wheel in an empty environment"
 	@echo "make docs   write the generated parts of docs/ from the code"
 	@echo "make pictures  take the screenshots of the web page for docs/"
@@ -71,12 +71,12 @@ $(VENV)/ready: pyproject.toml requirements-dev.lock
 	$(PIP) --no-deps --no-build-isolation --editable .
 	@touch $@
 
-$(SERVERS)/ready: Makefile
-	$(PYTHON) -m venv $(SERVERS)
-	$(SERVERS)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile 'moto[s3,server]==5.2.7' secantusdb==0.7.0b3
-	@touch $@
+$(SERVERS)/bin/weed:
+	@command -v micromamba >/dev/null || { echo "make servers needs micromamba: https://mamba.readthedocs.io"; exit 1; }
+	rm -rf $(SERVERS)
+	micromamba create --yes --quiet --prefix ./$(SERVERS) --channel conda-forge mongodb=8 mysql-server=8 seaweedfs=4.18
 
-servers: $(SERVERS)/ready
+servers: $(SERVERS)/bin/weed
 
 demo: $(VENV)/ready
 	$(BIN)/python -m examples.demo

@@ -1,9 +1,11 @@
 """Real servers for tests. Each starts when a test first asks for its fixture, on free ports and in a folder of its own.
 
-Programs are looked up in `.venv-servers/bin`, then on PATH. Without the program the test is skipped.
+Programs are looked up in `.venv-servers/bin`, where `make servers` installs some, then on PATH. Without the
+program the test is skipped.
 """
 
 import contextlib
+import json
 import os
 import shutil
 import socket
@@ -13,10 +15,14 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.ports import free_ports
+
+if TYPE_CHECKING:
+    from obstore.store import S3Store
 
 ROOT = Path(__file__).parents[1]
 STARTS = 120.0
@@ -36,8 +42,10 @@ def running(
     folder: Path,
     answers: Callable[[], object],
     environment: Mapping[str, str] | None = None,
+    *,
+    grace: float = 10.0,
 ) -> Iterator[None]:
-    """Run a server. `answers` raises an exception until the server is ready."""
+    """Run a server. `answers` raises an exception until it is ready. `grace`: seconds that it gets to shut down."""
     log = folder / "server.log"
     with log.open("wb") as output:
         process = subprocess.Popen(command, stdout=output, stderr=output, cwd=folder, env=environment)
@@ -55,7 +63,7 @@ def running(
     finally:
         process.terminate()
         try:
-            process.wait(10)
+            process.wait(grace)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
@@ -65,8 +73,11 @@ def running(
 
 
 @contextlib.contextmanager
-def run_mongodb(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
-    """A replica set of one member, which has transactions and change streams. Yields its URL without a database."""
+def run_mongodb(folder: Path, *flags: str, port: int = 0, standalone: bool = False) -> Iterator[str]:
+    """A replica set of one member. Yields its URL without a database.
+
+    `standalone`: a single server instead, which has neither transactions nor change streams.
+    """
     from pymongo import MongoClient
 
     port = port or free_ports(1)
@@ -74,7 +85,8 @@ def run_mongodb(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
     data.mkdir(exist_ok=True)
     command = [
         program("mongod"),
-        *(f"--dbpath={data}", f"--port={port}", "--bind_ip=127.0.0.1", "--nounixsocket", "--replSet=rs"),
+        *(f"--dbpath={data}", f"--port={port}", "--bind_ip=127.0.0.1", "--nounixsocket"),
+        *(() if standalone else ("--replSet=rs",)),
         *("--wiredTigerCacheSizeGB=0.25", "--setParameter=diagnosticDataCollectionEnabled=false"),
         *("--setParameter=enableTestCommands=1", "--setParameter=shutdownTimeoutMillisForSignaledShutdown=0"),
         *flags,
@@ -87,7 +99,7 @@ def run_mongodb(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
             url, directConnection=True, serverSelectionTimeoutMS=500
         ) as client:
             hello = client.admin.command("hello")
-            if "setName" not in hello:
+            if hello.get("isreplicaset"):  # not initiated yet
                 client.admin.command("replSetInitiate", replica_set)
             assert hello["isWritablePrimary"]
 
@@ -293,12 +305,57 @@ def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 # ---- S3
 
 
+S3_USERS = [
+    {
+        "name": "me",
+        "credentials": [
+            {"accessKey": "me", "secretKey": "secret"},
+            {"accessKey": "AKIA0123", "secretKey": "guest"},  # for the examples of the documentation
+        ],
+        "actions": ["Read", "List", "Write"],
+    },
+    {"name": "anonymous", "actions": ["Read:files", "List:files"]},
+]
+
+
+def open_bucket(url: str) -> "S3Store":
+    """A client for the bucket of `run_s3`."""
+    from obstore.store import S3Store
+
+    return S3Store(
+        "files",
+        endpoint=url,
+        access_key_id="me",
+        secret_access_key="secret",
+        client_options={"allow_http": True},
+    )
+
+
 @contextlib.contextmanager
-def run_s3(folder: Path, *, port: int = 0) -> Iterator[str]:
-    """A server that speaks S3's protocol. Yields its URL. It accepts any credentials."""
-    port = port or free_ports(1)
-    command = [program("moto_server"), "-H", "127.0.0.1", "-p", str(port)]
-    with running(command, folder, lambda: urllib.request.urlopen(f"http://127.0.0.1:{port}/").close()):
+def run_s3(folder: Path) -> Iterator[str]:
+    """SeaweedFS with one bucket, `files`, which anyone may read. Yields its URL.
+
+    The access key me has the secret key secret, and may write too.
+    """
+    port, grpc = free_ports(4), free_ports(4)
+    (folder / "s3.json").write_text(json.dumps({"identities": S3_USERS}))
+    command = [
+        *(program("weed"), "server", f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"),
+        *("-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", "-master.telemetry=false"),
+        *("-master.raftHashicorp", "-master.electionTimeout=500ms", "-master.volumeSizeLimitMB=64"),
+        *("-volume.preStopSeconds=0", "-volume.minFreeSpace=0"),
+        *("-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"),
+    ]
+    for offset, part in enumerate(("s3", "filer", "master", "volume")):
+        command += [f"-{part}.port={port + offset}", f"-{part}.port.grpc={grpc + offset}"]
+
+    def answers() -> None:
+        """The first request creates the bucket. The second waits until writes work, which takes 20 seconds."""
+        first = urllib.request.Request(f"http://127.0.0.1:{port + 1}/buckets/files/a", b"a", method="PUT")
+        urllib.request.urlopen(first).close()
+        open_bucket(f"http://127.0.0.1:{port}").put("a", b"a")
+
+    with running(command, folder, answers, {**os.environ, "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}, grace=0):
         yield f"http://127.0.0.1:{port}"
 
 

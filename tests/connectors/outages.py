@@ -5,8 +5,6 @@ import contextlib
 import itertools
 import json
 import os
-import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -35,17 +33,10 @@ AROUND = 5.0
 """Seconds of load before and after the outage."""
 
 
-@contextlib.contextmanager
-def run_mongod(folder: Path, *, port: int) -> Iterator[str]:
-    command = ["mongod", "--dbpath", str(folder), "--port", str(port), "--nounixsocket"]
-    with servers.running(command, folder, lambda: socket.create_connection(("127.0.0.1", port), 1).close()):
-        yield f"mongodb://127.0.0.1:{port}"
-
-
 SERVERS: dict[str, Callable[..., contextlib.AbstractContextManager[str]]] = {
     "mysql": servers.run_mariadb,
     "postgresql": servers.run_postgresql,
-    "mongodb": run_mongod if shutil.which("mongod") else servers.run_mongodb,
+    "mongodb": servers.run_mongodb,
     "redis": servers.run_redis,
     "rabbitmq": servers.run_rabbitmq,
 }

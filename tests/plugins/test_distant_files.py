@@ -79,7 +79,7 @@ async def collect(kind: Any, web_of: Api | None = None, request: Any = None, **o
 
 async def test_the_objects_of_a_pattern(bucket: Files) -> None:
     bucket.put("sales/2024/a.csv", CSV)
-    bucket.put("sales/2024/b%20%C3%BC.csv.gz", gzip.compress(b"id,town\n-1,Ulm\n"))
+    bucket.put("sales/2024/b ü.csv.gz", gzip.compress(b"id,town\n-1,Ulm\n"))
     bucket.put("sales/.hidden.csv", b"id,town\n0,no\n")
     bucket.put("sales/notes.txt", b"no")
     found = await collect(
@@ -100,8 +100,9 @@ async def test_a_public_bucket_needs_no_key(bucket: Files) -> None:
 
 async def test_a_key_that_the_store_does_not_know(bucket: Files) -> None:
     bucket.put("a.csv", CSV)
-    with bucket.guarded(), pytest.raises(Permanent, match=r"Access Key Id.*does not exist.*check access_key"):
-        await collect(CsvCollector, path="s3://files/*.csv", s3=bucket.access)
+    unknown = S3(endpoint=bucket.url, access_key="you", secret_key="secret")
+    with pytest.raises(Permanent, match=r"(?i)access key id.*does not exist.*check access_key"):
+        await collect(CsvCollector, path="s3://files/*.csv", s3=unknown)
 
 
 async def test_an_object_that_is_replaced_meanwhile(bucket: Files) -> None:

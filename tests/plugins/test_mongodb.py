@@ -1,5 +1,6 @@
 """What the MongoDB plugins say when something is wrong, and how BSON becomes JSON."""
 
+import asyncio
 import contextlib
 import datetime as dt
 import functools
@@ -105,10 +106,13 @@ async def test_errors_that_name_the_remedy(mongodb: str) -> None:
 
 
 async def test_a_refused_login(tmp_path: Path) -> None:
-    with run_mongodb(tmp_path) as url, MongoClient[dict[str, Any]](url, directConnection=True) as client:
+    with (
+        run_mongodb(tmp_path, standalone=True) as url,
+        MongoClient[dict[str, Any]](url, directConnection=True) as client,
+    ):
         client.admin.command("createUser", "ann", pwd="right", roles=["readWriteAnyDatabase"])
         client.shop.orders.insert_one({"_id": 1})
-    with run_mongodb(tmp_path, "--auth") as url:
+    with run_mongodb(tmp_path, "--auth", standalone=True) as url:
         server = url.removeprefix("mongodb://")
         named = f"mongodb://ann@{server}/shop?authSource=admin"
         source = MongoCollector()
@@ -349,7 +353,7 @@ async def test_lost_records_are_noticed(collection: Collection) -> None:
 
 
 async def test_a_single_server_without_transactions(tmp_path: Path) -> None:
-    with run_mongodb(tmp_path, "--standalone") as url:
+    with run_mongodb(tmp_path, standalone=True) as url:
         single = Collection(url, "rows")
 
         def target(name: str) -> Target:
@@ -378,11 +382,17 @@ async def changes(url: str, since: Since | None = None, **options: Any) -> list[
 
 
 async def test_changes_that_the_server_has_forgotten(tmp_path: Path) -> None:
-    with run_mongodb(tmp_path, "--oplog-max-entries", "50") as url:
+    with run_mongodb(tmp_path, "--oplogSize=1", "--syncdelay=1") as url:
         with MongoClient[dict[str, Any]](url, directConnection=True) as client:
             client.shop.rows.insert_one({"_id": 0})
             *_, last = await changes(f"{url}/shop", existing=False)
-            client.shop.other.insert_many([{"_id": number} for number in range(2000)])
+            oplog = client.local["oplog.rs"]
+            newest = next(oplog.find().sort("$natural", -1))["ts"]
+            for _ in range(600):  # the server trims its oplog in the background, after a checkpoint
+                if next(oplog.find())["ts"] > newest:
+                    break
+                client.shop.other.insert_one({"text": "x" * 200_000})
+                await asyncio.sleep(0.1)
         with pytest.raises(Permanent, match="no longer has the changes since the last run") as caught:
             await changes(f"{url}/shop", Since("", last.end))
         assert caught.value.code == "source-changed"
@@ -401,7 +411,7 @@ async def test_a_dropped_collection_has_no_more_changes(mongodb: str) -> None:
 
 
 async def test_a_single_server_has_no_changes(tmp_path: Path) -> None:
-    with run_mongodb(tmp_path, "--standalone") as url:
+    with run_mongodb(tmp_path, standalone=True) as url:
         with MongoClient[dict[str, Any]](url, directConnection=True) as client:
             client.shop.rows.insert_one({"_id": 0})
         with pytest.raises(Permanent, match="which has no change streams; make it a replica set of one"):

@@ -105,7 +105,7 @@ async def failure(plugin: str, options: Any, folder: Path, network: NetworkRules
     role, _, name = plugin.partition(" ")
     kind = PLUGINS.get(KINDS[role], name)
     session = Web(NetworkRules(allow=["127.0.0.0/8"], ca_file=EXPIRED))
-    made, given = kind(), resolve(kind.Options, options, lambda _: SECRET)
+    made, given = kind(), resolve(kind.Options, options, lambda name: "secret" if name == "S3" else SECRET)
     context = plugin_context(given, roots=FolderRoots(folder), http=session.session)
     await made.initialize(replace(context, network=network))
     with pytest.raises(CollectError) as caught:
@@ -218,9 +218,7 @@ async def test_wrong_password(
     system: str, plugin: str, told: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     async with served(system, request, status=401) as host:
-        files = request.getfixturevalue("bucket") if system == "s3" else None
-        with files.guarded() if files is not None else contextlib.nullcontext():
-            await tell(system, plugin, host, told, tmp_path)
+        await tell(system, plugin, host, told, tmp_path)
 
 
 # ---- an expired certificate
@@ -325,6 +323,7 @@ FREE: dict[str, dict[str, Any]] = {
     "mongodb": {"url": "mongodb://{host}/none", "password": None},
     "rabbitmq": {"password": None},
     "redis": {"url": "redis://{host}", "password": None},
+    "s3": {"s3": {"endpoint": "http://{host}", "access_key": "me", "secret_key": {"secret": "S3"}}},
 }
 """With these options the server lets the plugin in."""
 
@@ -386,19 +385,19 @@ FREE: dict[str, dict[str, Any]] = {
         (
             "s3",
             "source csv",
-            {},
+            FREE["s3"],
             "bucket 'none' at http://{host}: there is no such bucket; check its name and the …",
         ),
         (
             "s3",
             "sink jsonl",
-            {},
+            FREE["s3"],
             "bucket 'none' at http://{host}: there is no such bucket; check its name and the …",
         ),
         (
             "s3",
             "source csv",
-            {"path": "s3://files/b*.csv"},
+            FREE["s3"] | {"path": "s3://files/b*.csv"},
             "path 's3://files/b*.csv': no such file; check the path",
         ),
         ("api", "source http", {}, "GET http://{host}/none: 404 Not Found; check the URL; if this means …"),

@@ -140,6 +140,8 @@ async def test_a_bucket_takes_the_backup_and_keeps_its_objects(
         store.create(name, b"something else")
     assert names("s3://files/in/here") == {"a"}
     with pytest.raises(OSError, match="bucket does not exist"):
+        open_store("s3://absent").names("")
+    with pytest.raises(OSError, match="check the name of the bucket"):
         open_store("s3://absent").create("a", b"")
 
 
