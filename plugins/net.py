@@ -26,6 +26,8 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 PROBE = 5.0
 """Seconds to wait for one address of a host, before the next is tried."""
+KEEPALIVE = {"TCP_KEEPIDLE": 20, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
+"""Probe after 20 idle seconds, then every 5 seconds, 4 times: a dead peer is noticed after 40 seconds."""
 _REFUSED: tuple[tuple[Network, str], ...] = tuple(
     (ipaddress.ip_network(network), reason)
     for network, reason in (
@@ -177,6 +179,18 @@ async def address_of(network: api.Network | None, host: str, port: int) -> str:
             transport.close()
             return address
     return last
+
+
+def enable_keepalive(connection: socket.socket) -> None:
+    """Turn on TCP keepalive, with the timing of `KEEPALIVE` where the platform supports it.
+
+    The probes keep firewalls from forgetting an idle connection. If the peer is gone, the connection fails with an
+    error, where a read would otherwise wait until its deadline.
+    """
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in KEEPALIVE.items():
+        if hasattr(socket, name):
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def _forms(ip: Address) -> tuple[Address, ...]:

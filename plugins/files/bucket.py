@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from obstore.store import ClientConfig
 
 SCHEME = "s3://"
+TIMEOUT = timedelta(seconds=60)
+"""How long one request may take, and for how long a failed request is repeated."""
 _REGION = "us-east-1"
 _ELSEWHERE = ("AuthorizationHeaderMalformed", "PermanentRedirect", "IllegalLocationConstraintException")
 _ANSWER = re.compile(r"<Code>(?P<code>\w+)</Code>\s*<Message>(?P<message>[^<]*)", re.DOTALL)
@@ -112,10 +114,10 @@ class Bucket:
             region=options.region,
             client_options={
                 **_only(options.url, address),
-                "timeout": timedelta(seconds=60),
+                "timeout": TIMEOUT,
                 "connect_timeout": timedelta(seconds=10),
             },
-            retry_config={"max_retries": 4, "retry_timeout": timedelta(seconds=60)},
+            retry_config={"max_retries": 4, "retry_timeout": TIMEOUT},
             **keys,
         )
 

@@ -11,10 +11,12 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.resolver import ThreadedResolver
 from yarl import URL
 
-from plugins.net import NetworkRules
+from plugins.net import NetworkRules, enable_keepalive
 
 CONNECT_TIMEOUT = 10.0
-"""Seconds to connect. Each request sets its own total time-out."""
+"""Seconds to connect."""
+READ_TIMEOUT = 600.0
+"""Seconds that a server may stay silent, for requests that set no timeout of their own."""
 
 
 class RuledResolver(AbstractResolver):
@@ -48,6 +50,7 @@ def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.Clie
         rules.check(str(address[0]), str(address[0]))
         made = socket.socket(family=family, type=kind, proto=protocol)
         made.setblocking(False)
+        enable_keepalive(made)
         return made
 
     async def through_proxy(
@@ -69,7 +72,7 @@ def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.Clie
         middlewares=(through_proxy,),
         trust_env=False,
         cookie_jar=aiohttp.DummyCookieJar(),
-        timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT),
+        timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT, sock_read=READ_TIMEOUT),
         headers={"User-Agent": "collect-node"},
     )
 

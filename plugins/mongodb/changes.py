@@ -62,7 +62,7 @@ class MongoChanges(MongoCollector):
     modes = frozenset({"incremental"})
     sharded = False
     continues = True
-    harmless = frozenset({"idle", "password"})
+    harmless = frozenset({"idle", "password", "timeout"})
     Options = MongoChangesOptions
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's

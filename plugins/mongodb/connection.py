@@ -44,6 +44,9 @@ class MongoOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         None
     )
     collection: Annotated[str, about("The collection.", "orders", min_length=1)]
+    timeout: Annotated[
+        float, about("Seconds to wait for the server's answer to one request.", 60, gt=0, le=86_400)
+    ] = 600.0
 
     def __post_init__(self) -> None:
         parts = check_driver_url(self.url, SCHEMES, "mongodb://user@host:27017/database")
@@ -72,6 +75,7 @@ class Mongo:
                 "appname": "collect-node",
                 "connectTimeoutMS": PATIENCE,
                 "serverSelectionTimeoutMS": PATIENCE,
+                "socketTimeoutMS": self._options.timeout * 1000,
                 "w": "majority",
                 "journal": True,
                 "server_selector": self._allowed if self._network else None,
@@ -149,6 +153,12 @@ def _explain(error: Exception, options: MongoOptions) -> CollectError:
             )
         case errors.ConfigurationError():
             return Permanent(f"url: {text}", code="options")
+        case errors.NetworkTimeout():
+            return Retryable(
+                f"{server} did not answer within {options.timeout:g} s; check the network, create an index, or raise "
+                "timeout",
+                code="timeout",
+            )
         case errors.ConnectionFailure():
             return Retryable(f"the connection to {server} broke: {text}", code="unreachable")
         case errors.OperationFailure(code=code) if code == AUTHENTICATION_FAILED:

@@ -71,7 +71,7 @@ class MongoCollector:
     """Documents of a MongoDB collection."""
 
     modes = frozenset({"full", "incremental", "range"})
-    harmless = frozenset({"password"})
+    harmless = frozenset({"password", "timeout"})
     Options: type[MongoOptions] = MongoSourceOptions
 
     async def initialize(self, context: PluginContext) -> None:

@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 
 from plugins.api import CollectError, Network, Permanent, Retryable
-from plugins.net import address_of, certificate_error
+from plugins.net import address_of, certificate_error, enable_keepalive
 from plugins.options import Secret, about, check_driver_url, needs
 
 if TYPE_CHECKING:
     from aiormq.abc import AbstractChannel, AbstractConnection
+    from aiormq.connection import TransportFactory
+    from yarl import URL
 
 SCHEMES = {"amqp": 5672, "amqps": 5671}
 PATIENCE = 30.0
@@ -57,14 +59,35 @@ class Rabbit:
             tls: dict[str, Any] = {"server_hostname": url.host} if url.scheme == "amqps" else {}
             async with asyncio.timeout(PATIENCE):
                 given = url.update_query(name="collect-node").with_password(self._options.password or "guest")
-                self._connection = await aiormq.connect(given.with_host(address), **tls)
+                self._connection = await aiormq.connect(
+                    given.with_host(address), transport_factory=_create_transport_factory(url.scheme), **tls
+                )
                 self._channel = await self._connection.channel(on_return_raises=True)
         return self._channel
 
     async def close(self) -> None:
         connection, self._connection, self._channel = self._connection, None, None
         if connection is not None:
-            await connection.close()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(PATIENCE):
+                    await connection.close()
+
+
+def _create_transport_factory(scheme: str) -> "TransportFactory":
+    """Opens the driver's connections with TCP keepalive, for which it has no option."""
+    from aiormq.connection import TCPTransportFactory, TLSTransportFactory, TransportFactory
+
+    plain = TLSTransportFactory() if scheme == "amqps" else TCPTransportFactory()
+
+    class KeepaliveTransportFactory(TransportFactory):
+        async def create(
+            self, url: "URL", **options: Any
+        ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+            reader, writer = await plain.create(url, **options)
+            enable_keepalive(writer.get_extra_info("socket"))
+            return reader, writer
+
+    return KeepaliveTransportFactory()
 
 
 @contextlib.contextmanager
@@ -76,6 +99,12 @@ def explained(options: RabbitOptions) -> Iterator[None]:
         yield
     except (AMQPError, ChannelInvalidStateError, OSError, TimeoutError) as error:
         raise _explain(error, options) from error
+    except asyncio.CancelledError as error:
+        task = asyncio.current_task()
+        if task is None or task.cancelling():
+            raise
+        # Nobody cancelled this task: the driver cancels its own calls when it gives up a connection.
+        raise _explain(ConnectionError("the server no longer answers"), options) from error
 
 
 def _explain(error: Exception, options: RabbitOptions) -> CollectError:

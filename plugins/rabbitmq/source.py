@@ -129,7 +129,8 @@ class RabbitCollector:
             return
         with explained(self._options):
             channel = await self._rabbit.channel()
-            await channel.basic_ack(int(tag), multiple=True)
+            async with asyncio.timeout(PATIENCE):
+                await channel.basic_ack(int(tag), multiple=True)
             self._open = 0
 
     async def shutdown(self) -> None:

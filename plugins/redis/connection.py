@@ -56,6 +56,7 @@ class Connection:
                 client_name="collect-node",
                 socket_connect_timeout=PATIENCE,
                 socket_timeout=PATIENCE,
+                socket_keepalive=True,
             )
             pool = self._redis.connection_pool
             pool.connection_class = _at(address, pool.connection_class)

@@ -65,7 +65,10 @@ class RedisLevel:
             if self._redis is None:
                 # Do not give the driver a time-out: on Python 3.11 it may then swallow a cancellation.
                 self._redis = Redis.from_url(
-                    self._store.url, password=self._store.password(), socket_timeout=None
+                    self._store.url,
+                    password=self._store.password(),
+                    socket_timeout=None,
+                    socket_keepalive=True,
                 )
             async with asyncio.timeout(PATIENCE):
                 return await command(self._redis)
