@@ -887,8 +887,9 @@ class AuditEntry(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A request that changed something, or that was refused because of its token or role.
 
     `node`: the name of the node that answered. `who`: the name of the token; absent: no valid one. `on`: what the
-    operation was about. `status`: the HTTP status of the answer. `skipped`: refused logins before this entry that were
-    not recorded. `tenant`: the token's tenant. `changes`: JSON pointer -> [value before, value after].
+    operation was about. `status`: the HTTP status of the answer. `skipped`: earlier requests with the same token
+    that changed nothing and were only counted. `tenant`: the token's tenant. `changes`: JSON pointer -> [value before,
+    value after].
     """
 
     at: str

@@ -1,5 +1,6 @@
 """Who did what on two nodes, shown by one; and a rewritten entry."""
 
+import shutil
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -10,6 +11,7 @@ from aiohttp import ClientSession
 from gossip.member import State
 from node.app import App
 from node.client.client import Client, ProblemError
+from node.services.audit.chain import Chain
 from tests.node.running import local_config, ready, token_of
 from tests.node.transport.kit import until
 
@@ -107,3 +109,51 @@ async def test_a_dead_node_is_named(nodes: list[App]) -> None:
     async with Client([first.url]) as client:
         assert (await client.audit()).missing == {"second": "it is dead"}
         assert [each.sound for each in await client.check_audit()] == [True, None]
+
+
+@pytest.mark.parametrize("alone", [False, True])
+async def test_a_replaced_log_stays_suspect_when_it_outgrows_the_true_one(
+    nodes: list[App], *, alone: bool
+) -> None:
+    """In a mesh it does not help to remove the node's own copy of the heads too."""
+    first, app = nodes
+    if alone:
+        await app.stop()
+        app = first
+    config = app.config
+    async with Client([app.url]) as client:
+        await client.create_access_token("true", role="viewer")
+    await app.stop()
+    shutil.rmtree(config.node.data_dir / "audit")
+    if not alone:
+        (config.node.data_dir / "audit.heads").unlink()
+    for start in range(2):
+        app = App(config)
+        await app.start()
+        try:
+            await ready(app)
+            async with Client([app.url]) as client:
+                for number in range(2):
+                    await client.create_access_token(f"forged-{start}-{number}", role="viewer")
+                checks = {each.node: each for each in await client.check_audit()}
+        finally:
+            await app.stop()
+    assert "other nodes remember another" in checks[config.node.name].reason
+
+
+async def test_a_viewer_cannot_flood_the_log(nodes: list[App]) -> None:
+    first, _ = nodes
+    async with Client([first.url]) as client:
+        made = await client.create_access_token("flood", role="viewer")
+        async with ClientSession(first.url, headers={"Authorization": f"Bearer {made.token}"}) as http:
+            for _ in range(30):
+                for method, path in (("GET", "/v1/audit"), ("POST", "/none"), ("POST", "/v1/sessions/codes")):
+                    async with http.request(method, path):
+                        pass
+        await client.create_access_token("later", role="viewer")
+    await first.stop()
+    entries = list(Chain(first.config.node.data_dir / "audit", 1e9).newest_first())
+    flood = [entry for entry in entries if entry.who == "flood"]
+    assert len(flood) < 30
+    assert sum(1 + entry.skipped for entry in flood) == 90
+    assert "/v1/access-tokens/later" in [entry.on for entry in entries]

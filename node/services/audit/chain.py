@@ -4,11 +4,15 @@ The entries are lines of JSON in the folder `audit` of the data directory. A fil
 entry. A changed or removed entry breaks the chain from that point on. A chain that was rewritten from there contradicts
 the heads that other members remember (`node.services.audit.heads`).
 
+Old files are removed. Each entry says where the log began when it was written, so a log that begins later than its last
+entry says has lost its beginning.
+
 The entries of a tenant can be deleted early. Such a line begins with the digest of its content, and the chain hashes
 only this beginning. The beginning stays as a stub, so the chain still proves all other entries. A later entry says how
 many stubs the file has.
 """
 
+import contextlib
 import hashlib
 import os
 import re
@@ -20,6 +24,7 @@ from pathlib import Path
 import msgspec
 
 from node.schema import AuditEntry
+from node.services.audit.heads import DAY, KEPT_DAYS
 from state.storage.durable import replace_file
 
 LARGEST_FILE = 16 << 20
@@ -31,9 +36,13 @@ _BEGINNING = re.compile(rb'\{"previous":"[0-9a-f]*","digest":"([0-9a-f]+)"')
 
 
 class Link(msgspec.Struct):
-    """Ties an entry to the one before it. `previous`: that entry's hash, or "" in the first entry."""
+    """Ties an entry to the one before it. `previous`: that entry's hash, or "" in the first entry.
+
+    `first`: the number of the oldest entry that the log kept. Stubs and entries of version 1.0.0 do not have it.
+    """
 
     previous: str
+    first: int | None = None
 
 
 _link = msgspec.json.Decoder(Link).decode
@@ -52,23 +61,33 @@ class Chain:
         self._folder, self._keep = folder, keep
         self.number, self.hash = 0, ""
         """The number and hash of the last entry."""
+        self._first = 1
         if files := self._files():
             _cut_torn(files[-1])
-            lines = _lines(files[-1])
-            self.number = int(files[-1].stem) + len(lines) - 1
-            self.hash = _hash(lines[-1]) if lines else self._last_hash(files[:-1])
+            self.number = int(files[-1].stem) + len(_lines(files[-1])) - 1
+        if last := next((lines[-1] for lines in map(_lines, reversed(files)) if lines), None):
+            self.hash = _hash(last)
+            with contextlib.suppress(Changed):  # `verify` reports it
+                self._first = _read_link(last, self.number).first or int(files[0].stem)
 
     def append(self, entries: Sequence[AuditEntry]) -> None:
         """Durable on return. If it raises OSError, nothing was written."""
+        path, outdated = self._choose_files()
+        first = self._first
+        if outdated:
+            first = int(self._files()[len(outdated)].stem)
         number, last, lines = self.number, self.hash, []
         for entry in entries:
-            content = b"," + _encode(entry)[1:]
+            content = f',"first":{first},'.encode() + _encode(entry)[1:]
             digest = f',"digest":"{_digest(content)}"' if entry.tenant else ""
             line = f'{{"previous":"{last}"{digest}'.encode() + content
             lines.append(line + b"\n")
             number, last = number + 1, _hash(line)
-        _write(self._open_file(), b"".join(lines))
-        self.number, self.hash = number, last
+        _write(path, b"".join(lines))
+        self.number, self.hash, self._first = number, last, first
+        with contextlib.suppress(OSError):  # the next new file tries again
+            for old in outdated:
+                old.unlink()
 
     def expire(self, tenant: str, *, before: str, now: str, plan: bool) -> int:
         """Delete the entries of a tenant before an instant, and return their number. Raises OSError."""
@@ -105,13 +124,14 @@ class Chain:
         """Return how many entries there are. Raises Changed. `heads`: number -> hash, as members remember them."""
         files, count = self._files(), 0
         number = int(files[0].stem) - 1 if files else 0
-        last = None if number else ""
+        self._check_beginning(files, heads)
+        last = heads.get(number) if number else ""
         for path in files:
             if int(path.stem) != number + 1:
                 raise Changed(f"entries {number + 1} to {int(path.stem) - 1} are missing")
             for line in _lines(path):
                 count, number = count + 1, number + 1
-                if last not in (None, _previous(line, number)):
+                if last not in (None, _read_link(line, number).previous):
                     raise Changed(f"entry {number - 1} was changed, or others beside it removed")
                 last = _hash(line)
                 if heads.get(number, last) != last:
@@ -126,24 +146,32 @@ class Chain:
         return count
 
     def _files(self) -> list[Path]:
-        return sorted(self._folder.glob("*.jsonl"))
+        return sorted(self._folder.glob(f"{'[0-9]' * 12}.jsonl"))
 
-    def _last_hash(self, files: Sequence[Path]) -> str:
-        return next((_hash(lines[-1]) for path in reversed(files) if (lines := _lines(path))), "")
+    def _check_beginning(self, files: Sequence[Path], heads: Mapping[int, str]) -> None:
+        """Raises Changed if the oldest entries were removed before their time."""
+        expected = self._first
+        # The last entry may be forged too. But the entries after a head are younger than that head, so only a short
+        # retention or a large log explains their absence.
+        is_small = sum(path.stat().st_size for path in files) < LARGEST_LOG // 8
+        if heads and is_small and self._keep > KEPT_DAYS * DAY:
+            expected = min(expected, min(heads) + 1)
+        if files and (first := int(files[0].stem)) > expected:
+            raise Changed(f"entries {expected} to {first - 1} were removed before their time")
 
-    def _open_file(self) -> Path:
-        """The file for the next entries: a new one each day. Removes old ones."""
+    def _choose_files(self) -> tuple[Path, list[Path]]:
+        """The file for the next entries, a new one each day, and the files that are then too old to keep."""
         files = self._files()
         if files and _is_of_today(files[-1]) and files[-1].stat().st_size < LARGEST_FILE:
-            return files[-1]
-        size = 0
-        for path in reversed(files[:-1]):
-            state = path.stat()
+            return files[-1], []
+        self._folder.mkdir(mode=0o700, exist_ok=True)
+        path, size = self._folder / f"{self.number + 1:012d}.jsonl", 0
+        for index in reversed(range(len(files) - 1)):
+            state = files[index].stat()
             size += state.st_size
             if size > LARGEST_LOG or time.time() - state.st_mtime > self._keep:
-                path.unlink()
-        self._folder.mkdir(mode=0o700, exist_ok=True)
-        return self._folder / f"{self.number + 1:012d}.jsonl"
+                return path, files[: index + 1]
+        return path, []
 
 
 def _is_of_today(path: Path) -> bool:
@@ -227,8 +255,8 @@ def _digest(data: bytes) -> str:
     return hashlib.blake2b(data, digest_size=16).hexdigest()
 
 
-def _previous(line: bytes, number: int) -> str:
+def _read_link(line: bytes, number: int) -> Link:
     try:
-        return _link(line).previous
+        return _link(line)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         raise Changed(f"entry {number} was changed") from None

@@ -14,7 +14,11 @@ MAX_NUMBER = 1 << 53
 
 
 class AuditHead(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The last entry that a node had on a day. `day`: since 1970. `number`, `hash`: of the entry."""
+    """The last entry that a node had on a day. `day`: since 1970. `number`, `hash`: of the entry.
+
+    `node`: the node's id, a slash, and a random name of its process. So the heads of a log that was replaced while the
+    node was stopped do not displace those of the true log. Version 1.0.0 wrote the id alone.
+    """
 
     node: str
     day: int
@@ -45,5 +49,11 @@ class AuditHeads(Commons[AuditHead]):
     most = MAX_NUMBER
 
     def of(self, node: str, now: float) -> dict[int, str]:
-        """Number -> hash of the entries that members remember of this node."""
-        return {head.number: head.hash for head in self.all(now) if head.node == node}
+        """Number -> hash of the entries that members remember of this node. Of two hashes for one number, no log
+        can have both, so the result has a hash that no entry has.
+        """
+        hashes: dict[int, str] = {}
+        for head in self.all(now):
+            if head.node.partition("/")[0] == node and hashes.setdefault(head.number, head.hash) != head.hash:
+                hashes[head.number] = "conflict"
+        return hashes

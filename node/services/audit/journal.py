@@ -1,12 +1,14 @@
 """Records who did what through the API of this node.
 
-Requests that only read are not recorded. Only a few refused logins per minute are recorded and the rest are
-counted, so nobody without a token can fill the disk.
+Requests that only read are not recorded. Every change is. Requests that were refused, and all requests of a viewer, are
+recorded only up to a rate for each token, and counted beyond it. Otherwise somebody who may change nothing could fill
+the log, which then drops its oldest entries.
 """
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 import msgspec
 from aiohttp import web
@@ -21,8 +23,10 @@ from node.services.audit.changes import changes
 
 REFUSED = (401, 403)
 READS = frozenset({"GET", "HEAD", "OPTIONS"})
-LOGINS = 20
-"""Maximum refused logins recorded per minute."""
+BURST, INTERVAL = 20, 60.0
+"""Of the requests of one token that change nothing, this many are recorded at once, and then one in this many seconds.
+That is at most 2 MB a day. Requests without a valid token share one such allowance.
+"""
 MOST = 100_000
 """Maximum entries waiting to be written."""
 LONGEST = 500
@@ -54,6 +58,20 @@ class Filter(msgspec.Struct, kw_only=True):
         )
 
 
+@dataclass
+class _Allowance:
+    """`full_at`: when a whole burst is allowed again. `latest`: the last of the requests that were not recorded."""
+
+    full_at: float = 0.0
+    latest: AuditEntry | None = None
+
+    def take(self, now: float) -> bool:
+        if self.full_at - now > (BURST - 1) * INTERVAL:
+            return False
+        self.full_at = max(self.full_at, now) + INTERVAL
+        return True
+
+
 class Journal:
     """`chain`: where the entries go. `waiting`: set while some entries are not yet on disk."""
 
@@ -62,16 +80,11 @@ class Journal:
         self.waiting = asyncio.Event()
         self._entries: deque[AuditEntry] = deque(maxlen=MOST)
         self._using = asyncio.Lock()
-        self._minute, self._logins = 0, 0
+        self._allowances = defaultdict[tuple[str | None, str | None], _Allowance](_Allowance)
 
     def witness(self, request: web.Request, response: web.StreamResponse) -> None:
         if request.method in READS and response.status not in REFUSED:
             return
-        skipped = 0
-        if CALLER not in request:
-            skipped, recorded = self._count_login()
-            if not recorded:
-                return
         caller, route = request.get(CALLER), route_of(request)
         entry = AuditEntry(
             at=instant(wall_ms()),
@@ -80,21 +93,27 @@ class Journal:
             operation=route.name if route else request.method[:20],
             on=(response.headers.get("Location") or request.path_qs)[:LONGEST],
             status=response.status,
-            skipped=skipped,
             tenant=caller.tenant if caller else None,
             changes=changes(*request[CHANGE]) if CHANGE in request else {},
         )
+        if caller is None or caller.role == "viewer" or 400 <= response.status < 500:
+            allowance = self._allowances[entry.tenant, entry.who]
+            entry.skipped = 0 if allowance.latest is None else allowance.latest.skipped + 1
+            allowance.latest = None if allowance.take(boottime()) else entry
+            if allowance.latest is not None:
+                return
         self._entries.append(entry)
         self.waiting.set()
 
-    def _count_login(self) -> tuple[int, bool]:
-        """The number of logins skipped in the previous minute, and whether to record this one."""
-        skipped, minute = 0, int(boottime() // 60)
-        if minute != self._minute:
-            skipped = max(0, self._logins - LOGINS)
-            self._minute, self._logins = minute, 0
-        self._logins += 1
-        return skipped, self._logins <= LOGINS
+    def release_skipped(self, *, stopping: bool = False) -> None:
+        """Record the last skipped request of each token that is allowed one again, so that its count is not lost."""
+        now = boottime()
+        for key, allowance in list(self._allowances.items()):
+            if allowance.latest is not None and (stopping or allowance.take(now)):
+                self._entries.append(msgspec.structs.replace(allowance.latest, at=instant(wall_ms())))
+                allowance.latest = None
+            elif allowance.full_at < now:
+                del self._allowances[key]
 
     async def write(self) -> None:
         """Write the waiting entries to disk. If that fails, they stay queued."""

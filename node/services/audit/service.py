@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import math
+import secrets
 import time
 from typing import Any
 
@@ -33,7 +35,9 @@ class AuditService(Service):
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         self._journal = Journal(Chain(host.data / "audit", host.config.state.audit_retention))
-        self._shared, self._shared_at = self._journal.chain.number, boottime()
+        self._process = secrets.token_hex(4)
+        self._shared: AuditHead | None = None
+        self._shared_at = -math.inf
         self.parts = (AuditLogs(host),)
         self.witnesses = (self._journal.witness,)
         self.calls = {"audit-read": self._read, "audit-verify": self._verify, "audit-expire": self._expire}
@@ -59,21 +63,26 @@ class AuditService(Service):
                     async with asyncio.timeout(SHARE_EVERY):
                         await self._journal.waiting.wait()
                 await asyncio.sleep(PAUSE)
+                self._journal.release_skipped()
                 await self._journal.write()
                 if boottime() - self._shared_at >= SHARE_EVERY:
                     await self._share_head()
         finally:
+            self._journal.release_skipped(stopping=True)
             await self._journal.write()
             await self._share_head()
 
     async def _share_head(self) -> None:
-        """Send the last entry's hash to all members, so that nobody can rewrite the log unnoticed."""
+        """Send the last entry's hash to all members, so that nobody can rewrite the log unnoticed.
+
+        An unchanged head is sent again each day, because members forget it after a week.
+        """
         chain, heads = self._journal.chain, self.host.shared(AuditHeads)
-        if chain.number == self._shared:
+        node, day = f"{self.host.core.me}/{self._process}", int(time.time() // DAY)
+        head = AuditHead(node=node, day=day, number=chain.number, hash=chain.hash)
+        if not chain.number or head == self._shared:
             return
-        self._shared, self._shared_at = chain.number, boottime()
-        day = int(time.time() // DAY)
-        head = AuditHead(node=self.host.core.me, day=day, number=chain.number, hash=chain.hash)
+        self._shared, self._shared_at = head, boottime()
         try:
             await keep(self.host.membership, lambda enrollment: enrollment.share(heads, head))
         except Refused as refused:

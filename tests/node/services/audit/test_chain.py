@@ -145,3 +145,41 @@ def test_a_deletion_hides_no_attack(tmp_path: Path, attack: str) -> None:
     file.write_bytes(data.replace(old, new))
     with pytest.raises(Changed):
         chain.verify({})
+
+
+def remove_beginning(folder: Path, count: int) -> None:
+    """Remove the first entries, and name the file after the first one that is left."""
+    (path,) = files(folder)
+    lines = path.read_bytes().splitlines(keepends=True)
+    path.unlink()
+    (folder / f"{count + 1:012d}.jsonl").write_bytes(b"".join(lines[count:]))
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("count", [1, 3, 4])
+def test_a_removed_beginning_is_found(tmp_path: Path, count: int, *, restart: bool) -> None:
+    chain = written(tmp_path, 1, 2, 3, 4)
+    remove_beginning(tmp_path, count)
+    chain = Chain(tmp_path, DAY) if restart else chain
+    for _ in range(2):
+        with pytest.raises(Changed, match=f"entries 1 to {count} were removed before their time"):
+            chain.verify({})
+        chain.append([entry(5)])
+
+
+def test_a_forged_last_entry_does_not_explain_the_removal_of_young_entries(tmp_path: Path) -> None:
+    chain = written(tmp_path, 1)
+    heads = {1: chain.hash}
+    chain.append([entry(2), entry(3)])
+    chain._first = 4
+    chain.append([entry(4)])
+    remove_beginning(tmp_path, 3)
+    with pytest.raises(Changed, match="entries 2 to 3 were removed"):
+        Chain(tmp_path, 90 * DAY).verify(heads)
+
+
+def test_a_log_that_version_1_0_has_shortened_is_sound(tmp_path: Path) -> None:
+    line = b'{"previous":"00","at":"0007","address":"::1","operation":"act","on":"/7","status":200}\n'
+    (tmp_path / f"{7:012d}.jsonl").write_bytes(line)
+    assert Chain(tmp_path, DAY).verify({}) == 1
+    assert written(tmp_path, 8).verify({}) == 2
