@@ -21,12 +21,13 @@ export PYTHONDONTWRITEBYTECODE =
 .PHONY: help demo test servers check docs sim sim-day sim-mutants chaos chaos-figures fuzz bench bench-peers bench-page bench-tenants pictures fmt lock audit dist deploy-test
 .PHONY: connectors outages bench-large bench-crawl bench-rates bench-concurrency bench-scheduling bench-sizes
 .PHONY: bench-metrics bench-anomalies bench-warming
-.PHONY: upgrade-test install-test sidecar-test sim-limits
+.PHONY: servers-npm upgrade-test install-test sidecar-test sim-limits
 
 help:
 	@echo "make demo   start three nodes here, collect real input through them, kill one, compare the result"
 	@echo "make test   run the tests (tests that need root or ../shared are skipped, with a reason, if it is missing)"
 	@echo "make servers  install MongoDB, MySQL 8 and SeaweedFS (S3) for the tests that need them (needs micromamba)"
+	@echo "make servers-npm  install an OpenID Connect provider, for the test of signing in (needs Node.js and npm)"
 	@echo "make check  ruff, mypy, the import rules, the wheel in an empty environment"
 	@echo "make docs   write the generated parts of docs/ from the code"
 	@echo "make pictures  take the screenshots of the web page for docs/"
@@ -77,6 +78,12 @@ $(SERVERS)/bin/weed:
 	micromamba create --yes --quiet --prefix ./$(SERVERS) --channel conda-forge mongodb=8 mysql-server=8 seaweedfs=4.18
 
 servers: $(SERVERS)/bin/weed
+
+.node-servers/ready: Makefile
+	npm install --prefix $(@D) --loglevel error --no-save --no-package-lock --ignore-scripts --no-audit --no-fund oidc-provider@8.8.1
+	@touch $@
+
+servers-npm: .node-servers/ready
 
 demo: $(VENV)/ready
 	$(BIN)/python -m examples.demo

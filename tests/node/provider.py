@@ -27,10 +27,11 @@ RULES = [
 
 
 class Provider:
-    """A test may change `claims`, and the key and algorithm in `signing`."""
+    """A test may change `claims`, `user_info`, and the key and algorithm in `signing`."""
 
     def __init__(self) -> None:
         self.claims: dict[str, Any] = {"email": "ada@example.com", "email_verified": True, "groups": ["data"]}
+        self.user_info: dict[str, Any] = {"sub": "7"}
         self.signing: tuple[Any, str] = (KEY, "RS256")
         self._codes: dict[str, Mapping[str, str]] = {}
 
@@ -40,6 +41,7 @@ class Provider:
             "authorization_endpoint": "/authorize",
             "token_endpoint": "/token",
             "jwks_uri": "/keys",
+            "userinfo_endpoint": "/me",
         }
         return web.json_response({name: f"{request.url.origin()}{path}" for name, path in paths.items()})
 
@@ -71,14 +73,22 @@ class Provider:
         }
         times = {"iat": int(time.time()), "exp": int(time.time()) + 300}
         return web.json_response(
-            {"id_token": jwt.encode(claims | times | self.claims, *self.signing, {"kid": "1"})}
+            {
+                "id_token": jwt.encode(claims | times | self.claims, *self.signing, {"kid": "1"}),
+                "access_token": "pass",
+            }
         )
+
+    async def describe_user(self, request: web.Request) -> web.Response:
+        assert request.headers["Authorization"] == "Bearer pass"
+        return web.json_response(self.user_info)
 
 
 @asynccontextmanager
 async def provider_of(node: RunningNode) -> AsyncIterator[Provider]:
     made, app = Provider(), web.Application()
     app.router.add_get("/.well-known/openid-configuration", made.describe)
+    app.router.add_get("/me", made.describe_user)
     app.add_routes(
         [web.get("/keys", made.keys), web.get("/authorize", made.authorize), web.post("/token", made.token)]
     )

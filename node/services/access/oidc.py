@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 import aiohttp
 import msgspec
+from structlog import get_logger
 from yarl import URL
 
 from node.address import is_loopback
@@ -27,6 +28,7 @@ from node.schema import Name, Role, Seconds
 from node.spec.model import Section
 
 T = TypeVar("T")
+log = get_logger(__name__)
 
 ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA")
 TIMEOUT = 10.0
@@ -64,10 +66,12 @@ class Discovery(msgspec.Struct):
     authorization_endpoint: str
     token_endpoint: str
     jwks_uri: str
+    userinfo_endpoint: str = ""
 
 
 class Issued(msgspec.Struct):
     id_token: str = ""
+    access_token: str = ""
     error: str = "no ID token"
 
 
@@ -135,13 +139,33 @@ class Oidc:
         claims = _verified(issued.id_token, await self._ask("GET", found.jwks_uri, dict[str, Any]), provider)
         if claims["nonce"] != _hashed(f"nonce {given.verifier}"):
             raise _refused("the ID token is for another sign-in")
-        if claims.get("email_verified") not in (True, "true"):
-            claims.pop("email", None)
+        claims, trouble = _drop_unverified_email(claims), ""
+        wanted = {"email", *(rule.claim for rule in provider.rules)}
+        if found.userinfo_endpoint and issued.access_token and not wanted <= claims.keys():
+            try:
+                user_info = await self._fetch_user_info(found.userinfo_endpoint, issued.access_token)
+            except Refused as refused:  # the ID token may suffice
+                trouble = f", and UserInfo failed ({refused.problem.detail.partition(';')[0]})"
+                log.warning("UserInfo failed, so only the ID token counts", error=refused.problem.detail)
+            else:
+                if user_info["sub"] != claims["sub"]:
+                    raise _refused("UserInfo is about another person than the ID token")
+                claims = _drop_unverified_email(user_info) | claims
         name = re.sub(r"[^A-Za-z0-9._@-]", "_", f"oidc.{claims.get('email') or claims['sub']}")[:63]
         for rule in provider.rules:
             if rule.matches(claims):
                 return name, rule
-        raise _refused(f"no rule gives {name} a role")
+        raise _refused(f"no rule gives {name} a role{trouble}")
+
+    async def _fetch_user_info(self, url: str, access_token: str) -> dict[str, Any]:
+        """Fetch the claims that a provider may leave out of the ID token (OpenID Connect Core 5.3 and 5.4)."""
+        headers = {"Authorization": f"Bearer {access_token}", "Accept": "application/json"}
+        claims = await self._ask("GET", url, dict[str, Any], headers=headers)
+        if "sub" not in claims:
+            raise _broken(
+                f"its UserInfo endpoint says {str(claims.get('error', 'nothing about a person'))[:100]!r}"
+            )
+        return claims
 
     async def _discover(self, provider: Provider) -> Discovery:
         found = await self._ask(
@@ -152,6 +176,8 @@ class Oidc:
         try:
             for url in (found.authorization_endpoint, found.token_endpoint, found.jwks_uri):
                 _require_tls(url)
+            if found.userinfo_endpoint:
+                _require_tls(found.userinfo_endpoint)
         except ValueError as error:
             raise _broken(str(error)) from None
         return found
@@ -193,6 +219,12 @@ def _verified(token: str, keys: dict[str, Any], provider: Provider) -> dict[str,
     if claims.get("azp", provider.client_id) != provider.client_id:
         raise _refused("the ID token is for another client")
     return claims
+
+
+def _drop_unverified_email(claims: dict[str, Any]) -> dict[str, Any]:
+    """An address counts only if the same answer of the provider says that it is verified."""
+    verified = claims.get("email_verified") in (True, "true")
+    return {name: value for name, value in claims.items() if verified or name != "email"}
 
 
 def _credentials(provider: Provider) -> dict[str, str]:

@@ -1,20 +1,26 @@
 """`collect login`, with a real node and a provider on loopback."""
 
 import asyncio
+import json
+import re
+import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
-from aiohttp import ClientSession
+from aiohttp import ClientSession, CookieJar
 from cryptography.hazmat.primitives.asymmetric import rsa
+from yarl import URL
 
 from node.cli.app import run
 from node.cli.failures import FAILED, OK
 from node.client.login import login_file
-from tests.node.provider import Provider, provider_of
+from tests.node.provider import RULES, Provider, provider_of
 from tests.node.running import RunningNode, ready
+from tests.ports import free_ports
+from tests.servers import ROOT, program, running
 
 Capture = pytest.CaptureFixture[str]
 
@@ -101,3 +107,66 @@ async def test_forged_signatures_are_refused(provider: Provider, capsys: Capture
         provider.signing = signing
         assert await collect("login --port 0") == FAILED
         assert "the ID token is not valid" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("user_info", "outcome"),
+    [
+        ({"sub": "7", "groups": ["data"]}, "signed in as oidc.7: viewer"),
+        ({"sub": "8", "groups": ["data"]}, "UserInfo is about another person"),
+        ({"groups": ["data"]}, "UserInfo failed"),
+        ({"sub": "7", "email": "boss@example.com"}, "no rule gives oidc.7 a role"),
+    ],
+    ids=str,
+)
+async def test_user_info_counts_only_for_the_person_of_the_id_token(
+    provider: Provider, user_info: dict[str, Any], outcome: str, capsys: Capture
+) -> None:
+    provider.claims, provider.user_info = {"email_verified": True}, user_info
+    await collect("login --port 0")
+    assert outcome in "".join(capsys.readouterr())
+
+
+@pytest.fixture
+def real_provider(tmp_path: Path) -> Iterator[tuple[str, int]]:
+    """npm's oidc-provider: its URL, and the port to which it sends browsers back."""
+    packages = ROOT / ".node-servers"
+    if not (packages / "node_modules" / "oidc-provider").is_dir():
+        pytest.skip("oidc-provider is not installed; run `make servers-npm`")
+    port = free_ports(2)
+    script = Path(__file__).with_name("oidc_provider.mjs")
+    command = [program("node"), str(script), str(packages), str(port), f"http://127.0.0.1:{port + 1}/"]
+    with running(command, tmp_path, lambda: socket.create_connection(("127.0.0.1", port)).close()):
+        yield f"http://127.0.0.1:{port}", port + 1
+
+
+async def fill_in_forms(url: str, user: str) -> None:
+    """Do what a person does in a browser: sign in, consent, and follow the redirects."""
+    async with ClientSession(cookie_jar=CookieJar(unsafe=True)) as browser:
+        response = await browser.get(url)
+        for prompt in ("login", "consent"):
+            action = re.search(r'<form[^>]* action="([^"]+)"', await response.text())
+            assert action is not None, await response.text()
+            form = {"prompt": prompt, "login": user, "password": "any"}
+            response = await browser.post(response.url.join(URL(action[1])), data=form)
+        assert "go back to your terminal" in await response.text()
+
+
+async def test_sign_in_at_a_real_provider(
+    real_provider: tuple[str, int], mesh: RunningNode, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    """This provider keeps the address and the groups out of the ID token."""
+    (issuer, port), links, loop = real_provider, asyncio.Queue[str](), asyncio.get_running_loop()
+    monkeypatch.setattr("node.cli.login.show", lambda url: loop.call_soon_threadsafe(links.put_nowait, url))
+    for client, user, outcome in (
+        ({"client_id": "confidential", "client_secret": "hush: +%"}, "boss", "oidc.boss@example.com: admin"),
+        ({"client_id": "public"}, "ada", "oidc.ada@example.com: viewer"),
+        ({"client_id": "public"}, "guest", "no rule gives oidc.guest@example.com a role"),
+    ):
+        setting = json.dumps({"issuer": issuer, "rules": RULES, **client})
+        assert await asyncio.to_thread(run, ["config", "set", "access.oidc", setting]) == OK
+        login = asyncio.create_task(collect(f"login --port {port}"))
+        await fill_in_forms(await asyncio.wait_for(links.get(), 60), user)
+        await login
+        assert outcome in "".join(capsys.readouterr())
+        assert await collect("logout") == OK
