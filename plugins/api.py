@@ -66,6 +66,12 @@ Token = tuple[int, str, int]
 """`(epoch, node id, boot)`: the fencing token of leases and commits. Tokens compare as tuples; the larger is newer.
 """
 
+SecretHosts = Mapping[str, Sequence[str] | None]
+"""The value of a secret -> the hosts that it is bound to. None: it may go to any host."""
+
+MAX_DOWNLOAD = 10 << 30
+"""Bytes. The default of `[network] max_download`."""
+
 MODES = frozenset({"full", "incremental", "range"})
 
 
@@ -476,6 +482,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     `isolated`: the task belongs to a tenant that must reach nothing but `roots`, `http` and `network`.
     `permit`: for the source of a task with a `rate_key`. Send each request inside `async with context.permit()` to
     respect the target's concurrency limit. The permit takes from `budget` automatically.
+    `secrets`: the secrets in `options`. A plugin whose server may repeat them must keep them out of its records.
+    `max_download`: the most bytes that the plugin may copy from one response into a temporary file.
     """
 
     options: Any
@@ -494,6 +502,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     programs: Mapping[str, Program] = {}
     known: Mapping[str, Sequence[str]] = {}
     isolated: bool = False
+    secrets: SecretHosts = {}
+    max_download: int = MAX_DOWNLOAD
     permit: Callable[[], AbstractAsyncContextManager[Permit]] | None = None
 
 

@@ -24,13 +24,17 @@ from plugins.api import (
 from plugins.options import about
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
+MAX_CELLS, MAX_BATCH_BYTES = 500_000, 16 << 20
+"""Limits of a batch, whatever the task asks for. This source may run in the node's own process."""
 
 
 class BenchOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With no records the task does nothing, which measures the cost of a task itself."""
 
     records: Annotated[Count, about("How many records to make.", 1000)] = 0
-    record_bytes: Annotated[Count, about("The approximate size of each record in bytes.", 200)] = 92
+    record_bytes: Annotated[
+        int, about("The approximate size of each record in bytes.", 200, ge=0, le=1 << 20)
+    ] = 92
     columns: Annotated[int, about("The number of columns in each record.", 3, ge=1, le=1000)] = 19
     payload: Annotated[str, about("Any text. It has no effect.", "x")] = ""
 
@@ -53,7 +57,11 @@ class BenchCollector:
         """Yield the batches. Record `n` holds its number in `c1`; the other columns share the remaining bytes."""
         options = self._options
         rest = _rest(options.columns, max(options.record_bytes // options.columns - 1, 1))
-        size = max(1, min(context.batch_records, context.batch_bytes // max(options.record_bytes, 1)))
+        batch_bytes = min(context.batch_bytes, MAX_BATCH_BYTES)
+        size = min(
+            context.batch_records, batch_bytes // max(options.record_bytes, 1), MAX_CELLS // options.columns
+        )
+        size = max(1, size)
         position = context.resume
         start = position or context.shard.start or 0
         while start < options.records:

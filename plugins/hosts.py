@@ -1,5 +1,18 @@
-"""Finds the hosts that a plugin connects to, and checks whether a secret may go there."""
+"""Finds the hosts that a plugin connects to, and checks whether a secret may go there.
 
+URL parsers disagree about unusual text: one drops a tab, another reads a backslash as a slash, a third decodes `%2e`,
+and the system's resolver stops at a NUL byte. A check of such text may see another host than the driver does. So only
+the forms that all of them read alike are valid:
+
+- a DNS name of letters, digits, `-` and `_`, or an international name that has one ASCII form
+- an IPv4 address as four decimal numbers
+- an IPv6 address without a zone
+
+Any other host is refused, and matches no pattern of a secret.
+"""
+
+import contextlib
+import ipaddress
 import re
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -7,59 +20,142 @@ from typing import Any
 import msgspec
 
 _NAMED = re.compile(r"(.+_)?(url|host|endpoint)s?")
-_AUTHORITY = re.compile(r"(?:[A-Za-z][\w+.-]*://)?(?:[^/?#]*@)?([^/?#]*)")
+_AUTHORITY = re.compile(r"(?:([A-Za-z][\w+.-]*)://)?([^/?#]*)")
+_USER = re.compile(r"[^\x00-\x20\x7f\\\[\]]*")
+_SERVER = re.compile(r"(?:\[(?P<ipv6>[^]]*:[^]]*)\]|(?P<name>[^:]*))(?::(?P<port>[0-9]{1,5}))?")
+_NAME = re.compile(r"(?:[a-z0-9_-]{1,63}\.)*(?![0-9]+$|0x[0-9a-f]*$)[a-z0-9_-]{1,63}")
+"""The last label is not a number, because resolvers read `0x7f.1` and `2130706433` as IPv4 addresses."""
+_ROUTING_HEADER = re.compile(
+    r"(.*[-_])?(host(name)?|authority)([-_].*)?|forwarded|x[-_]forwarded[-_]server|x[-_](original|rewrite)[-_]ur[li]",
+    re.IGNORECASE,
+)
+"""Headers by which a proxy or CDN chooses the site that gets a request."""
+MAX_NAME_LENGTH = 253
+"""Characters of a DNS name (RFC 1035)."""
 
+VALID_FORMS = ("a name such as db.example.org", "an address such as 192.0.2.7 or [2001:db8::7]")
 REMEDY = (
     "correct the task, or store the secret again with `collect secrets set` and name this host with --host"
 )
 
 
+class InvalidHost(ValueError):
+    """The text is not one of the valid forms of a host."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(f"{text[:MAX_NAME_LENGTH]!r} is not a valid host")
+
+
+def normalize_host(host: str, *, http: bool = False) -> str:
+    """Return a name or an address in the form in which it is looked up. Raises InvalidHost.
+
+    `http`: an HTTP client connects to it. These use IDNA 2008, and other drivers use IDNA 2003. The two encode a few
+    names differently, such as `straße.example`. For other drivers, such a name must be written in its ASCII form.
+    """
+    with contextlib.suppress(ValueError):
+        if "%" not in host:
+            return str(ipaddress.ip_address(host))
+    name = host.lower()
+    if not host.isascii():
+        from yarl import URL
+
+        try:
+            name = URL.build(host=host).raw_host or ""
+            if not http and name != host.encode("idna").decode().lower():
+                name = ""
+        except ValueError:
+            name = ""
+    name = name.removesuffix(".")
+    if len(name) > MAX_NAME_LENGTH or not _NAME.fullmatch(name):
+        raise InvalidHost(host)
+    return name
+
+
+def parse_hosts(address: str) -> list[str]:
+    """Return the normalized hosts of a URL or of `host:port`. Raises InvalidHost.
+
+    Some URLs name several hosts: `mongodb://a,b/shop`.
+    """
+    authority = _AUTHORITY.match(address)
+    assert authority is not None
+    http = (authority[1] or "").lower() in ("http", "https")
+    user, _, servers = authority[2].rpartition("@")
+    if not _USER.fullmatch(user):
+        raise InvalidHost(f"…@{servers}")  # the user may come with a password
+    hosts = []
+    for text in [servers] if http else servers.split(","):
+        server = _SERVER.fullmatch(text)
+        if server is None or int(server["port"] or 0) > 65_535:
+            raise InvalidHost(text)
+        hosts.append(normalize_host(server["ipv6"] or server["name"], http=http))
+    return hosts
+
+
 def addresses(options: msgspec.Struct) -> Iterator[str]:
     """The values of all options named url, host or endpoint, including names like token_url and nested tables."""
-    for field in msgspec.structs.fields(options):
-        value = getattr(options, field.name)
+    for name, value in _walk_options(options):
+        if isinstance(value, str) and value and _NAMED.fullmatch(name):
+            yield value
+
+
+def _walk_options(options: msgspec.Struct) -> Iterator[tuple[str, Any]]:
+    for name in options.__struct_fields__:
+        value = getattr(options, name)
         for item in value if isinstance(value, list | tuple) else [value]:
             if isinstance(item, msgspec.Struct):
-                yield from addresses(item)
-            elif isinstance(item, str) and item and _NAMED.fullmatch(field.name):
-                yield item
+                yield from _walk_options(item)
+            else:
+                yield name, item
 
 
-def hosts_of(plugin: type[Any], options: Any) -> list[str]:
-    """The hosts that the plugin connects to with these options."""
-    found = getattr(plugin, "hosts", addresses)(options)
-    return [host for address in found for host in hosts_in(address)]
+def list_addresses(plugin: type[Any], options: Any) -> list[str]:
+    """List the URLs and hosts that the plugin connects to with these options."""
+    return list(getattr(plugin, "hosts", addresses)(options))
 
 
-def hosts_in(address: str) -> list[str]:
-    """The hosts of a URL, in the form in which they are looked up. Some URLs name several: `mongodb://a,b/shop`."""
-    match = _AUTHORITY.match(address)
-    return [_plain(host) for host in (match[1] if match else "").split(",")]
+def list_recipients(plugin: type[Any], options: Any) -> list[str]:
+    """List everything that may receive a secret: the plugin's addresses, and sites that headers such as `Host` name."""
+    tables = (
+        value for name, value in _walk_options(options) if name == "headers" and isinstance(value, dict)
+    )
+    routed = [
+        str(value) for table in tables for name, value in table.items() if _ROUTING_HEADER.fullmatch(name)
+    ]
+    connected = list_addresses(plugin, options)
+    return connected + routed if connected else []
 
 
-def _plain(host: str) -> str:
-    """The host without its port. Invalid text is returned unchanged, so that it matches no host."""
-    from yarl import URL
-
-    try:
-        return (URL(f"http://{host}").raw_host or host).rstrip(".")
-    except ValueError:
-        return host
-
-
-def refusal(secret: str, allowed: Iterable[str], reached: Iterable[str]) -> str | None:
-    """Why a plugin that connects to the hosts `reached` may not have this secret; None: it may.
+def refusal(secret: str, allowed: Iterable[str], recipients: Iterable[str]) -> str | None:
+    """Why the secret may not go to these URLs or hosts; None: it may.
 
     `allowed`: the hosts that the secret may go to. `*.example.org` means all names below example.org.
     """
     may_go = f"the secret {secret!r} may go only to {', '.join(allowed) or 'no host'}"
-    patterns = [host for text in allowed for host in hosts_in(text)]
-    hosts = list(reached)
+    try:
+        hosts = [host for address in recipients for host in parse_hosts(address)]
+    except InvalidHost as error:
+        return f"{may_go}, and {error}"
     if not hosts:
         return f"{may_go}, and this plugin names no host that it connects to"
-    strange = next((host for host in hosts if not any(_matches(host, each) for each in patterns)), None)
-    return None if strange is None else f"{may_go}, not to {strange}"
+    foreign = next((host for host in hosts if not is_allowed(host, allowed)), None)
+    return None if foreign is None else f"{may_go}, not to {foreign}"
 
 
-def _matches(host: str, pattern: str) -> bool:
-    return host == pattern or (pattern.startswith("*.") and host.endswith(pattern[1:]))
+def is_allowed(host: str, patterns: Iterable[str]) -> bool:
+    """Tell whether a normalized host matches one of the patterns. An invalid pattern matches nothing."""
+    for pattern in patterns:
+        with contextlib.suppress(InvalidHost):
+            name = normalize_pattern(pattern)
+            if host == name or (name.startswith("*.") and host.endswith(name[1:])):
+                return True
+    return False
+
+
+def normalize_pattern(pattern: str) -> str:
+    """Return `*.` and a normalized name, or a normalized host. A scheme and a port are ignored. Raises InvalidHost."""
+    if pattern.startswith("*."):
+        return "*" + normalize_pattern(f"x{pattern[1:]}")[1:]
+    try:
+        return normalize_host(pattern, http=True)
+    except InvalidHost:
+        return parse_hosts(pattern)[0]

@@ -20,6 +20,7 @@ from typing import Any
 
 from plugins import api
 from plugins.api import CollectError, Permanent, Retryable
+from plugins.hosts import InvalidHost, normalize_host
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -82,8 +83,8 @@ class NetworkRules:
     """The rules of `[network]`. Raises ValueError for an invalid network.
 
     `allow`, `deny`: CIDR networks. `proxy`: the URL of an HTTP proxy; "" for none. `no_proxy`: domains that are reached
-    without it. `ca_file`: certificates to trust besides those of the system. `arguments`: recreates these rules in
-    another process.
+    without it. `ca_file`: certificates to trust besides those of the system. `max_download`: see
+    `PluginContext`. `arguments`: recreates these rules in another process.
     """
 
     def __init__(
@@ -94,17 +95,20 @@ class NetworkRules:
         proxy: str = "",
         no_proxy: Iterable[str] = (),
         ca_file: Path | str | None = None,
+        max_download: int = api.MAX_DOWNLOAD,
     ) -> None:
         self.allow = tuple(ipaddress.ip_network(network) for network in allow)
         self.deny = tuple(ipaddress.ip_network(network) for network in deny)
         self.proxy, self.no_proxy = proxy, tuple(no_proxy)
         self.ca_file = None if ca_file is None else str(ca_file)
+        self.max_download = max_download
         self.arguments: dict[str, Any] = {
             "allow": [*map(str, self.allow)],
             "deny": [*map(str, self.deny)],
             "proxy": proxy,
             "no_proxy": [*self.no_proxy],
             "ca_file": self.ca_file,
+            "max_download": max_download,
         }
 
     def proxy_for(self, host: str) -> str | None:
@@ -153,6 +157,7 @@ class NetworkRules:
 
         A driver may take any address, so all addresses must be allowed.
         """
+        require_valid_host(host)
         try:
             found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except OSError as error:
@@ -163,6 +168,14 @@ class NetworkRules:
         for address in addresses:
             self.check(host, address)
         return addresses
+
+
+def require_valid_host(host: str) -> None:
+    """Raises Permanent (code "network"). Servers name hosts too: in links, SRV records and lists of replicas."""
+    try:
+        normalize_host(host)
+    except InvalidHost as error:
+        raise Permanent(f"{error}, so no connection is made", code="network") from None
 
 
 async def address_of(network: api.Network | None, host: str, port: int) -> str:

@@ -14,13 +14,14 @@ import functools
 import importlib.util
 import itertools
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
-from urllib.parse import SplitResult, unquote, urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 import msgspec
 
 from plugins.api import CollectError, Retryable
+from plugins.hosts import VALID_FORMS, InvalidHost, parse_hosts
 
 Options = TypeVar("Options", bound=msgspec.Struct)
 Path = tuple[str, ...]
@@ -28,6 +29,8 @@ Path = tuple[str, ...]
 MASK = "***"
 MAX_ERRORS = 100
 """Errors reported for one table of options. More would not help the user and take long to find."""
+_PASSWORD_OPTION = re.compile(r"(?<=password=)[^&]*|(?<=properties=)[^&]*", re.IGNORECASE)
+"""Credentials in the query of a driver's URL."""
 ANY = "*"
 """Stands in a path for every item of a list or every value of a table."""
 
@@ -101,41 +104,75 @@ def needs(field: str, module: str, extra: str) -> None:
         )
 
 
+def check_hosts(field: str, url: str) -> list[str]:
+    """Return the hosts of a URL, as `plugins.hosts` normalizes them. Raises InvalidOption if one is not valid."""
+    try:
+        return parse_hosts(url)
+    except InvalidHost as error:
+        raise InvalidOption(field, f"must name a host, but {error}", allowed=list(VALID_FORMS)) from None
+
+
 def check_url(field: str, url: str, schemes: Iterable[str], example: str) -> SplitResult:
     """The parts of a server's URL. Raises InvalidOption if the URL is invalid or contains a password."""
-    parts = urlsplit(url)
-    user, _, host = parts.netloc.rpartition("@")
-    if parts.scheme not in schemes or not host:
+    scheme, _, rest = url.partition("://")
+    if scheme.lower() not in schemes or not rest:
         raise InvalidOption(
             field, f"must be a URL like {example}", allowed=[f"{name}://" for name in schemes]
         )
-    if ":" in user:
+    check_hosts(field, url)
+    parts = urlsplit(url)
+    if ":" in parts.netloc.rpartition("@")[0]:
         raise InvalidOption(
             field, "contains a password", remedy='remove it, and set password = { secret = "NAME" }'
         )
     return parts
 
 
-_CREDENTIAL = re.compile(
-    r"key_?file|cert_?file|password|authmechanismproperties|authmechanism=.*(aws|oidc|gssapi)"
-)
-
-
-def check_driver_url(url: str, schemes: Iterable[str], example: str) -> SplitResult:
+def check_driver_url(
+    url: str, schemes: Iterable[str], example: str, allowed: Collection[str], *, several_hosts: bool = False
+) -> SplitResult:
     """Like `check_url`, for a URL that is passed to a driver unchanged.
 
-    Driver options could read any key file, or sign in as the machine. A socket file would bypass the network rules.
+    Drivers have options that read a file, choose another host, or sign in as the machine, and new versions add more.
+    So the query may have only the options in `allowed`. An entry is a name, or `name=value` to allow only that value.
     """
     parts = check_url("url", url, schemes, example)
-    if not parts.hostname or "/" in unquote(parts.netloc.rpartition("@")[2]):
-        raise InvalidOption("url", "must name a host", remedy=f"write it like {example}")
-    if found := _CREDENTIAL.search(unquote(parts.query).casefold()):
+    if re.search(r"[\x00-\x1f\x7f#]", url):  # some drivers read on after a `#`
         raise InvalidOption(
-            "password",
-            f"is the only way to sign in, but url has an option with {found[0].partition('=')[0]!r}",
-            remedy='remove it there, and set password = { secret = "NAME" }',
+            "url", "contains # or a control character", remedy="percent-encode it, or remove it"
         )
+    if not several_hosts and len(parse_hosts(url)) > 1:
+        raise InvalidOption("url", "must name a single host", remedy=f"write it like {example}")
+    lowered = {entry.lower() for entry in allowed}
+    for option in filter(None, re.split("[&;]", parts.query)):
+        name = option.partition("=")[0]
+        if lowered.isdisjoint((name.lower(), option.lower())):
+            raise InvalidOption(
+                "url",
+                f"has the driver option {name[:64]!r}, which is not allowed or not with this value",
+                allowed=sorted(allowed),
+                remedy='remove it. Give a password as password = { secret = "NAME" }, and add the certificate of your '
+                "own authority to those that the system of the node trusts",
+            )
     return parts
+
+
+_HEADER_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
+_HEADER_VALUE = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f]*")
+"""RFC 9110."""
+
+
+def check_headers(headers: Mapping[str, str]) -> None:
+    """Raises InvalidOption for headers that are invalid, or that say where a request ends.
+
+    Tasks share connections. With a wrong length, a task could put its own text in front of the next request.
+    """
+    for name, value in headers.items():
+        if not (_HEADER_NAME.fullmatch(name) and _HEADER_VALUE.fullmatch(value)):
+            allowed = "names of letters, digits and -; values without line ends and control characters"
+            raise InvalidOption("headers", "contain characters that HTTP forbids", allowed=allowed)
+        if name.lower() == "transfer-encoding" or (name.lower() == "content-length" and value != "0"):
+            raise InvalidOption("headers", f"contain {name}, which is set automatically", remedy="remove it")
 
 
 class OptionErrors(CollectError):
@@ -333,10 +370,11 @@ def _refused(at: str, data: Mapping[str, Any], error: msgspec.ValidationError) -
     cause = error.__cause__
     if not isinstance(cause, InvalidOption):
         return OptionProblem(pointer=at, message=_message(error))
+    value = masked(data.get(cause.field))
     return OptionProblem(
         pointer=f"{at}/{_escape(cause.field)}",
         message=cause.message,
-        value=masked(data.get(cause.field)),
+        value=_PASSWORD_OPTION.sub(MASK, value) if isinstance(value, str) else value,
         allowed=cause.allowed,
         remedy=cause.remedy,
     )

@@ -19,6 +19,7 @@ from node.config.sources import ConfigError, ConfigItem, Entry, current_folder, 
 from node.config.stores import STORE_KEYS, StoreConfig, stores_of
 from node.config.values import Address
 from node.schema import NODE_ROLES
+from plugins.api import MAX_DOWNLOAD
 
 __all__ = ["Address", "Config", "ConfigError", "ConfigItem", "example_text", "load"]
 
@@ -67,6 +68,7 @@ KEYS: dict[str, v.Parser] = {
     ),
     "network.no_proxy": v.texts,
     "network.ca_file": v.authorities,
+    "network.max_download": v.positive_size,
     **STORE_KEYS,
     "exec.programs": v.programs,
     "log.level": v.choice("debug", "info", "warning", "error"),
@@ -175,7 +177,8 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     """How plugins reach other hosts.
 
     `allow`, `deny`: CIDR networks that they may or must not connect to, besides the built-in rules. `proxy`: where HTTP
-    requests go, except those to the domains in `no_proxy`. `ca_file`: extra certificates to trust.
+    requests go, except those to the domains in `no_proxy`. `ca_file`: extra certificates to trust. `max_download`: the
+    most bytes that a plugin may copy from one response.
     """
 
     allow: tuple[str, ...] = ()
@@ -183,6 +186,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     proxy: str = ""
     no_proxy: tuple[str, ...] = ()
     ca_file: Path | None = None
+    max_download: int = MAX_DOWNLOAD
 
 
 class ExecConfig(msgspec.Struct, frozen=True, kw_only=True):

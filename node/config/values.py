@@ -5,6 +5,7 @@ is allowed. In the environment and in flags every value is a text: lists are com
 pairs separated by commas, booleans are `true` or `false`.
 """
 
+import contextlib
 import ipaddress
 import os
 import re
@@ -180,6 +181,14 @@ def memory(raw: Any, _base: Path) -> int:
     if value and value < LEAST_MEMORY:
         raise ValueError(f'0, or a size of at least {LEAST_MEMORY >> 20} MiB, such as "2GiB"')
     return value
+
+
+def positive_size(raw: Any, _base: Path) -> int:
+    """Parse a size into bytes."""
+    with contextlib.suppress(ValueError):
+        if isinstance(raw, str | int) and not isinstance(raw, bool) and (value := size(raw)) > 0:
+            return value
+    raise ValueError('a size above 0, such as "10GiB"')
 
 
 def period(least: float) -> Callable[[Any, Path], float]:

@@ -22,6 +22,7 @@ from node.schema import TaskSpec
 from node.spec.effective import all_keyed
 from node.spec.isolation import grant_remedy, may_use_secret
 from plugins.api import (
+    MAX_DOWNLOAD,
     NO_CACHE,
     Budget,
     CollectContext,
@@ -35,14 +36,17 @@ from plugins.api import (
     Program,
     Retryable,
     RunSummary,
+    SecretHosts,
     ShardPlan,
     Sink,
     SinkContext,
     Transform,
 )
-from plugins.hosts import REMEDY, hosts_of, refusal
+from plugins.hosts import REMEDY, list_recipients, refusal
 from plugins.options import OptionErrors, resolve
 
+_Secret = tuple[str, tuple[str, ...] | None]
+"""A value, and the hosts that it is bound to."""
 _decode = msgspec.json.Decoder(TaskSpec).decode
 UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
 """Errors that encoding a report can raise if a plugin put an unsupported value into it."""
@@ -52,6 +56,8 @@ _SINK_WORDS = frozenset({"plugin", "key", "mode"})
 _WORDS = frozenset({"plugin"})
 _SLICE = 0.5
 """Seconds of the rate limit that one batch may use. Small batches keep progress and pauses smooth."""
+MAX_TENANT_BATCH_BYTES = 64 << 20
+"""Caps `limits.batch_bytes` for isolated tenants, which share the memory of the node."""
 _LEDGER_PATIENCE = 600.0
 """Seconds for which a shard tries again if no replica stores its dead letters."""
 
@@ -143,8 +149,7 @@ class JobPlugins:
     def source_setup(self) -> tuple[type[Any], PluginContext]:
         """The class of the source, and what to initialize it with."""
         kind = self._host.registry.collector(self.source)
-        options = self._options(kind, self.spec.source, _WORDS, self.source)
-        context, key = self._context(self.source, options, self.budget), self.spec.limits.rate_key
+        context, key = self._context(kind, self.spec.source, _WORDS, self.budget), self.spec.limits.rate_key
         if key and self._host.ask is not None:
             shared = SharedRate(
                 self._host.ask, rate_name(self.job.tenant, key), self.budget, self.spec.limits.rate
@@ -162,17 +167,14 @@ class JobPlugins:
 
     def sink_setup(self, index: int) -> tuple[type[Any], PluginContext]:
         chosen = self.spec.sink[index]
-        name = str(chosen["plugin"])
-        kind = self._host.registry.sink(name)
-        return kind, self._context(name, self._options(kind, chosen, _SINK_WORDS, name), _UNLIMITED)
+        kind = self._host.registry.sink(str(chosen["plugin"]))
+        return kind, self._context(kind, chosen, _SINK_WORDS, _UNLIMITED)
 
     async def transform(self, index: int) -> Transform:
         chosen = self.spec.transform[index]
-        name = str(chosen["plugin"])
-        kind = self._host.registry.transform(name)
+        kind = self._host.registry.transform(str(chosen["plugin"]))
         transform = kind()
-        options = self._options(kind, chosen, _WORDS, name)
-        context = self._context(name, options, _UNLIMITED)
+        context = self._context(kind, chosen, _WORDS, _UNLIMITED)
         await transform.initialize(msgspec.structs.replace(context, known=self.job.known))
         return cast("Transform", transform)
 
@@ -281,36 +283,43 @@ class JobPlugins:
         records = limits.batch_records or 2000
         if self.budgeted:
             records = max(1, min(records, int((self.job.rate or 0) * _SLICE)))
-        return records, limits.batch_bytes or 1 << 20
+        size = limits.batch_bytes or 1 << 20
+        return records, min(size, MAX_TENANT_BATCH_BYTES) if self.spec.isolated else size
 
-    def _options(self, kind: type[Any], chosen: Mapping[str, Any], words: frozenset[str], name: str) -> Any:
+    def _options(
+        self, kind: type[Any], chosen: Mapping[str, Any], words: frozenset[str]
+    ) -> tuple[Any, SecretHosts]:
+        """The options of a plugin, and the secrets in them."""
         given = {key: value for key, value in chosen.items() if key not in words}
-        bound: dict[str, tuple[str, ...]] = {}
+        used: dict[str, _Secret] = {}
         try:
-            options = resolve(kind.Options, given, functools.partial(self._secret, bound))
+            options = resolve(kind.Options, given, functools.partial(self._secret, used))
         except OptionErrors as error:
             raise Permanent(
-                f"{error}; run `collect plugins show {name}` to see its options", code="options"
+                f"{error}; run `collect plugins show {chosen['plugin']}` to see its options", code="options"
             ) from None
-        for secret, allowed in bound.items():
-            if (reason := refusal(secret, allowed, hosts_of(kind, options))) is not None:
+        secrets: dict[str, Sequence[str] | None] = {}
+        for name, (value, hosts) in used.items():
+            if hosts is not None and (reason := refusal(name, hosts, list_recipients(kind, options))):
                 raise Permanent(f"{reason}; {REMEDY}", code="secret")
-        return options
+            secrets[value] = secrets.get(value) or hosts
+        return options, secrets
 
-    def _secret(self, bound: dict[str, tuple[str, ...]], name: str) -> str:
-        """The secret's value. If the secret is bound to hosts, they are added to `bound`."""
+    def _secret(self, used: dict[str, _Secret], name: str) -> str:
+        """The secret's value. It is added to `used`, with its hosts."""
         tenant, policy = self.job.tenant, self.job.policy
         if self.spec.isolated and not (policy and may_use_secret(tenant, policy, name)):
             remedy = grant_remedy(tenant, "secrets", name)
             raise Permanent(f"the tenant {tenant} may not use the secret {name!r}; {remedy}", code="secret")
-        value, hosts = self._host.secrets.with_hosts(name)
+        value, _ = used[name] = used.get(name) or self._host.secrets.with_hosts(name)
         self.secret_values.add(value)
-        if hosts is not None:
-            bound[name] = hosts
         return value
 
-    def _context(self, plugin: str, options: Any, budget: Budget) -> PluginContext:
-        host = self._host
+    def _context(
+        self, kind: type[Any], chosen: Mapping[str, Any], words: frozenset[str], budget: Budget
+    ) -> PluginContext:
+        host, plugin = self._host, str(chosen["plugin"])
+        options, secrets = self._options(kind, chosen, words)
         return PluginContext(
             options=options,
             roots=host.roots,
@@ -323,11 +332,20 @@ class JobPlugins:
             network=host.network,
             locks=None if host.locks is None else TaskLocks(host.locks, self.job.tenant, self._holder),
             isolated=self.spec.isolated,
+            secrets=secrets,
+            max_download=self._find_download_limit(),
             settings=None if host.ask is None else PluginSettings(host.ask, plugin),
             resources=None if host.ask is None else TenantResources(host.ask, self.job.tenant),
             cache=NO_CACHE if host.ask is None else TenantCache(host.ask, self.job.tenant),
             programs=host.programs,
         )
+
+    def _find_download_limit(self) -> int:
+        """The limit of the node, or a quota of the tenant if that is lower."""
+        limit: int = getattr(self._host.network, "max_download", MAX_DOWNLOAD)
+        policy = self.job.policy
+        quotas = () if policy is None else (policy.storage, policy.bytes_per_day)
+        return min([limit, *(int(quota) for quota in quotas if quota is not None)])
 
     async def _alert(self, text: str, *, critical: bool = False) -> None:
         if self._host.ask is not None:

@@ -8,19 +8,16 @@ encrypts what it writes there.
 A secret may be bound to hosts. They are listed in `COLLECT_SECRET_NAME__HOSTS`, or in the file `secrets/NAME.hosts`.
 """
 
-import base64
 import contextlib
-import json
 import os
 import re
 import stat
-from collections.abc import Iterable, Iterator, Mapping
-from functools import lru_cache
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote, quote_plus
 
 from plugins.api import Permanent, Retryable
+from plugins.masking import MIN_LENGTH, mask_text
 from plugins.options import MASK
 from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.durable import replace_file
@@ -29,8 +26,6 @@ PREFIX = "COLLECT_SECRET_"
 HOSTS_VARIABLE, HOSTS_FILE = "__HOSTS", ".hosts"
 """Suffixes for the name of a secret. No secret's own name may end with one."""
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(?<!__HOSTS)(?<!\.hosts)")
-TELLING = 4
-"""Shortest part of a secret that is masked, in characters. Shorter parts occur in any text."""
 
 
 class Secrets:
@@ -157,41 +152,14 @@ def _refusal(message: str) -> Retryable:
 
 
 def scrub(text: str, values: Iterable[str]) -> str:
-    """`text` with all secret values masked.
-
-    A value is also found in URL encoding, in JSON, in a different case, and inside Base64
-    (`Authorization: Basic`). If the text was cut off within a value, the part at the end is masked too.
-    """
+    """`text` with all secret values masked. If it was cut off within a value, the part at the end is masked too."""
     secrets = frozenset(values)
-    if not secrets:
-        return text
-    text = _everywhere(secrets).sub(MASK, text)
+    text = mask_text(text, secrets)
     for value in secrets:
-        for length in range(min(len(value) - 1, len(text)), TELLING - 1, -1):
+        for length in range(min(len(value) - 1, len(text)), MIN_LENGTH - 1, -1):
             if text.endswith(value[:length]):
                 return text[:-length] + MASK
     return text
-
-
-@lru_cache(maxsize=64)
-def _everywhere(values: frozenset[str]) -> re.Pattern[str]:
-    """Matches every form of every value, the longest first so that no part remains."""
-    forms = {form for value in values for form in _forms(value)}
-    return re.compile("|".join(sorted(forms, key=lambda form: (-len(form), form))))
-
-
-def _forms(value: str) -> Iterator[str]:
-    address = {quote(value), quote(value, safe=""), quote_plus(value)}
-    quoted = (json.dumps(value), json.dumps(value, ensure_ascii=False), repr(value))
-    for form in {value, *address, *(text[1:-1] for text in quoted)}:
-        yield f"(?i:{re.escape(form)})" if len(form) > TELLING else re.escape(form)
-    data = value.encode("utf-8", "surrogatepass")
-    for before in range(3):  # bytes before the value within its Base64 group of three
-        known = (before + len(data)) // 3 * 4
-        for encode in (base64.b64encode, base64.urlsafe_b64encode):
-            inner = encode(b"\0" * before + data).decode()[(0, 2, 3)[before] : known]
-            if len(inner) > TELLING:
-                yield re.escape(inner)
 
 
 def clean(text: str) -> str:

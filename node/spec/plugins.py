@@ -7,6 +7,7 @@ checks are short: they run on the event loop, and the path comes from outside.
 import dataclasses
 import itertools
 import os
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -16,8 +17,8 @@ from node.spec.effective import program_of
 from node.spec.isolation import grant_remedy, own_folder, owns_secret
 from node.spec.model import SpecContext
 from node.spec.problems import MASK, Problems, kind, shown
-from plugins.hosts import REMEDY, hosts_of, refusal
-from plugins.options import InvalidOption, OptionErrors, OptionProblem, decode, secrets
+from plugins.hosts import REMEDY, list_addresses, list_recipients, refusal
+from plugins.options import InvalidOption, OptionErrors, OptionProblem, check_hosts, decode, secrets
 from plugins.registry import Registry, UnknownPlugin, modes_of
 from plugins.tree import of_a_node
 
@@ -32,6 +33,8 @@ to compile.
 MAX_WILD = 32
 """Parts with a wildcard. Each costs one level of recursion in the standard library."""
 WILD = "*?["
+_SERVER_URL = re.compile(r"[^/?]*/\s*/[^/]")
+"""A URL that names a server, unlike `/v1/items` or `file:///data`. Parsers drop tabs and line ends."""
 SINK_MODES = ("append", "replace", "upsert")
 HOST_KEYS = {
     "source": frozenset({"plugin"}),
@@ -81,6 +84,7 @@ class PluginChecker:
             for problem in error.problems:
                 _report(problem, pointer, problems)
             return plugin
+        _check_addresses(plugin, options, pointer, problems)
         self._check_secrets(plugin, given, options, pointer, problems)
         self._check_program(program_of(table), f"{pointer}/program", problems)
         self._check_paths(role, plugin, options, pointer, problems, placed=placed)
@@ -165,7 +169,7 @@ class PluginChecker:
                     remedy=f"store it on the nodes: collect secrets set {name} --host HOST",
                 )
         for name, allowed in self.context.bindings:
-            reason = refusal(name, allowed, hosts_of(plugin, options)) if name in used else None
+            reason = refusal(name, allowed, list_recipients(plugin, options)) if name in used else None
             if reason is not None:
                 problems.add(pointer, reason, allowed=sorted(allowed), remedy=REMEDY)
 
@@ -270,6 +274,17 @@ class PluginChecker:
                 return
             except OSError:
                 continue  # the run reports it
+
+
+def _check_addresses(plugin: type[Any], options: Any, pointer: str, problems: Problems) -> None:
+    """Refuse URLs with an invalid host, also for plugins that do not check their own."""
+    for address in list_addresses(plugin, options):
+        try:
+            if _SERVER_URL.match(address):
+                check_hosts("url", address)
+        except InvalidOption as error:
+            place = f"{pointer}/url" if getattr(options, "url", None) == address else pointer
+            problems.add(place, error.message, value=address, allowed=error.allowed)
 
 
 def _report(problem: OptionProblem, pointer: str, problems: Problems) -> None:

@@ -1,5 +1,6 @@
 """What the path of a file plugin names: files below a root, in a bucket, or at a URL."""
 
+import re
 from collections.abc import Sequence
 
 from plugins.api import PluginContext
@@ -9,6 +10,9 @@ from plugins.files.commits import COMMITS
 from plugins.files.places import LocalFiles, Place
 from plugins.files.store import FolderStore, Store
 from plugins.options import InvalidOption, check_url, needs
+
+_BUCKET = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,254}")
+"""The name becomes a part of each request's URL. Ceph writes `tenant:bucket`."""
 
 
 def is_url(path: str) -> bool:
@@ -29,8 +33,10 @@ def check_address(path: str, schemes: Sequence[str]) -> None:
     if scheme != "s3":
         check_url("path", path, schemes, "https://example.org/data.csv")
         return
-    if not rest.partition("/")[0]:
-        raise InvalidOption("path", "names no bucket", remedy="write it as s3://bucket/folder")
+    if not _BUCKET.fullmatch(rest.partition("/")[0]):
+        raise InvalidOption(
+            "path", "names no bucket of letters, digits, . _ and -", remedy="write it as s3://bucket/folder"
+        )
     needs("path", "obstore", "s3")
 
 

@@ -12,8 +12,9 @@ import msgspec
 from plugins.api import CollectError, Permanent, PluginContext, Retryable
 from plugins.files.places import File, near
 from plugins.files.ranged import ranged
+from plugins.hosts import parse_hosts
 from plugins.net import address_of, certificate_error
-from plugins.options import InvalidOption, MaybeSecret, Secret, about
+from plugins.options import InvalidOption, MaybeSecret, Secret, about, check_url
 from plugins.tree import fixed, is_pattern, matches
 
 if TYPE_CHECKING:
@@ -42,8 +43,15 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     secret_key: Annotated[Secret, about("The secret access key.", {"secret": "S3_KEY"})] = ""
 
     def __post_init__(self) -> None:
-        if self.endpoint and urlsplit(self.endpoint).scheme not in ("http", "https"):
-            raise InvalidOption("endpoint", "must be a URL like https://s3.example.org")
+        if not re.fullmatch(r"[\w-]*", self.region, re.ASCII):
+            raise InvalidOption(
+                "region", "is not the name of a region", allowed="a name such as eu-central-1"
+            )
+        parts = check_url("endpoint", self.url, ("http", "https"), "https://s3.example.org")
+        if parts.query or parts.fragment or parts.username:
+            raise InvalidOption(
+                "endpoint", "must be a URL like https://s3.example.org, without a user or a query"
+            )
         if bool(self.access_key) != bool(self.secret_key):
             missing = "secret_key" if self.access_key else "access_key"
             raise InvalidOption(missing, "is missing; a key has two parts")
@@ -59,11 +67,11 @@ async def check_network(context: PluginContext, options: S3) -> str:
     With TLS it returns "": obstore cannot connect to an address separately from the host name, and the certificate
     authenticates the server.
     """
-    parts = urlsplit(options.url)
+    parts, (host,) = urlsplit(options.url), parse_hosts(options.url)
     if parts.scheme == "http":
-        return await address_of(context.network, parts.hostname or "", parts.port or 80)
+        return await address_of(context.network, host, parts.port or 80)
     if context.network is not None:
-        await context.network.check_host(parts.hostname or "", parts.port or 443)
+        await context.network.check_host(host, parts.port or 443)
     return ""
 
 
@@ -77,8 +85,8 @@ def _only(url: str, address: str) -> "ClientConfig":
 
     from yarl import URL
 
-    parts = urlsplit(url)
-    host, plain = parts.hostname or "", parts.scheme == "http"
+    parts, (host,) = urlsplit(url), parse_hosts(url)
+    plain = parts.scheme == "http"
     if getproxies().keys() & {parts.scheme, "all"} and not proxy_bypass(host):
         return {"allow_http": plain}
     # An exclusion also covers the names below the host. Only TLS proves that they belong to the store.

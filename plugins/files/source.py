@@ -52,7 +52,7 @@ from plugins.files.partitions import (
 from plugins.files.places import Packing, Place, Unit, unfinished, unit_of, units
 from plugins.files.shards import Segment, bundles, content_of, fixed, flags_of, nothing_of, parts_of, shard
 from plugins.formats import check_layouts
-from plugins.options import InvalidOption, MaybeSecret, about
+from plugins.options import InvalidOption, MaybeSecret, about, check_headers
 from plugins.selection import Sample, Selection, layout_of, range_slices, selection_of
 
 PART = 32 << 20
@@ -117,6 +117,7 @@ class FileOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         check_address(self.path, ("s3", "https", "http"))
+        check_headers(self.headers)
         check_layouts(self.formats)
         if self.compression != "auto":
             return

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import functools
 import re
+import shutil
 import tempfile
 import time
 from collections.abc import AsyncIterator, Coroutine, Mapping
@@ -21,6 +22,9 @@ from yarl import URL
 from plugins.api import CollectError, Permanent, PluginContext, Retryable
 from plugins.files.places import File
 from plugins.files.ranged import FIRST, ranged
+from plugins.http.echo import EchoFilter
+from plugins.http.fetch import resolve_redirect
+from plugins.masking import mask_text, may_contain
 from plugins.net import no_connection
 
 if TYPE_CHECKING:
@@ -32,6 +36,10 @@ MOST_REDIRECTS = 5
 SILENCE = 60.0
 """Seconds without a byte after which a request fails. A file that changed within this time has no version."""
 BLOCK = 1 << 20
+OVERLAP = 1 << 14
+"""Bytes of the previous block in which a secret may begin. Servers accept no longer headers."""
+DISK_RESERVE = 1 << 30
+"""Bytes of the disk that a copy leaves free for the node's own data. A smaller copy leaves as much as its own size."""
 _SIZE = re.compile(r"bytes 0-\d+/(\d+)")
 
 
@@ -41,6 +49,7 @@ class WebFile:
         self._url, self._headers = URL(path), {**headers, "Accept-Encoding": "identity"}
         self._http, self._loop = context.http, asyncio.get_running_loop()
         self._name = str(self._url.with_user(None).with_query(None).with_fragment(None))
+        self._max_download, self._bound = context.max_download, EchoFilter(context).bound
         self._file: File | None = None
         self._copy: IO[bytes] | None = None
 
@@ -85,19 +94,58 @@ class WebFile:
                 raise Permanent(
                     f"{self._name}: the file has changed; submit the task again", code="source-changed"
                 )
-            return await answer.read()
+            return b"".join(
+                [block async for block in self._read_blocks(answer, end - start, "more than was asked for")]
+            )
 
     def _copied(self) -> IO[bytes]:
         if self._copy is None:
-            self._copy = tempfile.NamedTemporaryFile()  # noqa: SIM115 -- `close` closes it
-            self._wait(self._download(self._copy))
+            with contextlib.ExitStack() as failed:
+                copy = failed.enter_context(tempfile.NamedTemporaryFile())
+                self._wait(self._download(copy))
+                failed.pop_all()
+            self._copy = copy
         return open(self._copy.name, "rb")  # noqa: PTH123 -- the caller closes it
 
     async def _download(self, file: IO[bytes]) -> None:
+        excess = (
+            f"more than {self._max_download:,} bytes and no parts of the file, so it is too large to copy; put the "
+            "file into a folder or a bucket, or ask an admin to raise [network] max_download and the quotas storage "
+            "and bytes_per_day of the tenant"
+        )
         async with self._get({}) as answer:
-            async for block in answer.content.iter_chunked(BLOCK):
+            async for block in self._read_blocks(answer, self._max_download, excess):
+                if shutil.disk_usage(file.name).free < min(file.tell(), DISK_RESERVE):
+                    raise Retryable(
+                        f"{self._name}: the temporary folder of the node has no room for a copy; free some space, or "
+                        "set TMPDIR for the node",
+                        code="disk",
+                    )
                 file.write(block)
         file.flush()
+
+    async def _read_blocks(
+        self, answer: "aiohttp.ClientResponse", limit: int, excess: str
+    ) -> AsyncIterator[bytes]:
+        """Yield the body, counted after decompression. `excess`: what the server sends beyond `limit`."""
+        size, previous = 0, b""
+        async for block in answer.content.iter_chunked(BLOCK):
+            size += len(block)
+            if size > limit:
+                raise Permanent(f"{self._name}: the server sends {excess}", code="download-size")
+            if self._bound:
+                previous = previous[-OVERLAP:] + block
+                self._refuse_secrets(previous)
+            yield block
+
+    def _refuse_secrets(self, data: bytes) -> None:
+        """Positions in a file count bytes, so a secret cannot be masked as in the response of an API."""
+        text = data.decode("utf-8", "replace") if may_contain(data, self._bound) else ""
+        if mask_text(text, self._bound) != text:
+            raise Permanent(
+                f"{self._name}: the response contains a secret that is bound to hosts; check the URL and headers",
+                code="secret",
+            )
 
     @contextlib.asynccontextmanager
     async def _get(self, headers: Mapping[str, str]) -> "AsyncIterator[aiohttp.ClientResponse]":
@@ -126,7 +174,7 @@ class WebFile:
             if answer.status not in (301, 302, 303, 307, 308) or "Location" not in answer.headers:
                 return answer
             answer.release()
-            url = url.join(URL(answer.headers["Location"]))
+            url = resolve_redirect(url, answer.headers["Location"])
         raise Permanent(
             f"{self._name}: more than {MOST_REDIRECTS} redirects; check the URL", code="redirects"
         )

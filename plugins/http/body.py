@@ -10,6 +10,7 @@ import io
 import json
 import re
 import zlib
+from codecs import BOM_UTF8 as BOM
 from collections.abc import Iterator
 from typing import Any, Literal
 from xml.etree import ElementTree as ET
@@ -17,7 +18,6 @@ from xml.etree import ElementTree as ET
 import msgspec
 
 from plugins.digits import are_many, exact
-from plugins.files.lines import BOM
 
 Format = Literal["auto", "json", "jsonl", "csv", "xml"]
 

@@ -11,7 +11,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.resolver import ThreadedResolver
 from yarl import URL
 
-from plugins.net import NetworkRules, enable_keepalive
+from plugins.net import NetworkRules, enable_keepalive, require_valid_host
 
 CONNECT_TIMEOUT = 10.0
 """Seconds to connect."""
@@ -56,6 +56,7 @@ def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.Clie
     async def through_proxy(
         request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:
+        require_valid_host(request.url.raw_host or "")
         if (proxy := rules.proxy_for(request.url.host or "")) is not None:
             request.update_proxy(URL(proxy), None, None)
         return await handler(request)

@@ -17,6 +17,7 @@ from plugins.http.records import items_of, split
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Grant
 from plugins.http.template import Values, place, place_in_url
+from plugins.options import MASK
 
 NO_CONTENT = 204
 """The only successful status whose response may be empty."""
@@ -106,9 +107,8 @@ class Pages:
         headers |= {name: text_of(text) for name, text in place(self._headers, values).items()}
         own = [pair for pair in self._params(values) if "url" not in state or pair[0] not in url.query]
         return msgspec.structs.replace(
-            bare, url=url.update_query(own), headers=headers, body=place(endpoint.body, values),
-            hidden=grant.token if grant else "",
-        )  # fmt: skip
+            bare, url=url.update_query(own), headers=headers, body=place(endpoint.body, values)
+        )
 
     def _params(self, values: Values) -> Pairs:
         placed = cast("dict[str, Any]", place(self._endpoint.params, values))
@@ -136,4 +136,5 @@ def _without(following: str, asked: URL, own: Mapping[str, Any]) -> str:
     """The URL of the next page without the task's own parameters. They may be secret, so no position contains them."""
     url = URL(following)
     sent = {pair for pair in asked.query.items() if pair[0] in own}
-    return str(url.with_query([pair for pair in url.query.items() if pair not in sent]))
+    masked = {pair for pair in url.query.items() if pair[1] == MASK}
+    return str(url.with_query([pair for pair in url.query.items() if pair not in sent | masked]))

@@ -14,15 +14,18 @@ from urllib.parse import urlencode
 import msgspec
 from yarl import URL
 
-from plugins.api import CollectError, Permanent, Retryable
+from plugins.api import CollectError, Permanent, PluginContext, Retryable, SecretHosts
 from plugins.digits import text_of
+from plugins.hosts import is_allowed, normalize_host
 from plugins.http.body import Format, Unreadable, detect, read, unpack
 from plugins.http.session import MAX_REDIRECTS
+from plugins.masking import mask_text
 from plugins.net import no_connection
 
 if TYPE_CHECKING:
     import aiohttp
 
+DEFAULT_MAX_BYTES = 16 << 20
 EXCERPT = 200
 """Characters of a response body that an error message shows."""
 
@@ -38,8 +41,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
     `body`: text is sent as it is, other values as JSON, or as a form if the header Content-Type says so. `timeout`:
     seconds for the whole exchange. `max_bytes`: limit of the unpacked response. `format`: the format of the response.
-    `follow`: follow redirects. Otherwise the redirect is the answer. `hidden`: a token that error messages must not
-    show. `cache`: seconds for which a `Client` may take the answer from the cache; None: it does not use the cache.
+    `follow`: follow redirects. Otherwise the redirect is the answer. `cache`: seconds for which a `Client` may take
+    the answer from the cache; None: it does not use the cache.
     """
 
     method: str
@@ -47,10 +50,9 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     headers: Mapping[str, str]
     body: Any = None
     timeout: float = 30.0
-    max_bytes: int = 16 << 20
+    max_bytes: int = DEFAULT_MAX_BYTES
     format: Format = "auto"
     follow: bool = True
-    hidden: str = ""
     cache: float | None = None
 
     def __str__(self) -> str:
@@ -104,8 +106,7 @@ class Answer:
     @property
     def excerpt(self) -> str:
         """The beginning of the body on one line."""
-        text = " ".join(self.body[: 4 * EXCERPT].decode("utf-8", "replace").split())
-        return (text.replace(self.request.hidden, "***") if self.request.hidden else text)[:EXCERPT]
+        return " ".join(self.body[: 4 * EXCERPT].decode("utf-8", "replace").split())[:EXCERPT]
 
     @property
     def words(self) -> str:
@@ -115,10 +116,16 @@ class Answer:
         )
 
 
-async def fetch(session: "aiohttp.ClientSession", request: Request) -> Answer:
+def limit_size(request: Request, context: PluginContext) -> Request:
+    """Keep a task from raising `max_bytes` above the limit of the node or of its tenant. The default always holds."""
+    limit = max(context.max_download, DEFAULT_MAX_BYTES)
+    return request if request.max_bytes <= limit else msgspec.structs.replace(request, max_bytes=limit)
+
+
+async def fetch(session: "aiohttp.ClientSession", request: Request, secrets: SecretHosts) -> Answer:
     """Send the request and return the whole response. Raises only Permanent and Retryable."""
     with explained(request):
-        return await _follow(session, request)
+        return await _follow(session, request, secrets)
 
 
 @contextlib.contextmanager
@@ -140,12 +147,14 @@ def explained(request: Request) -> Iterator[None]:
         raise no_connection(str(request), error) from None
 
 
-async def _follow(session: "aiohttp.ClientSession", request: Request) -> Answer:
+async def _follow(session: "aiohttp.ClientSession", request: Request, secrets: SecretHosts) -> Answer:
     for _ in range(MAX_REDIRECTS + 1):
         answer = await _once(session, request)
         if isinstance(answer, Answer):
             return answer
-        request = _redirected(request, *answer)
+        following = _redirected(request, *answer)
+        _check_bindings(request, following.url, secrets)
+        request = following
     raise Permanent(
         f"{request}: more than {MAX_REDIRECTS} redirects; set url to the final address", code="redirects"
     )
@@ -165,7 +174,7 @@ async def _once(session: "aiohttp.ClientSession", request: Request) -> Answer | 
     ) as response:
         location = response.headers.get("Location")
         if request.follow and response.status in REDIRECTS and location is not None:
-            return response.status, request.url.join(URL(location))
+            return response.status, resolve_redirect(request.url, location)
         return Answer(
             request=request,
             url=response.url,
@@ -201,7 +210,7 @@ async def read_body(response: "aiohttp.ClientResponse", request: Request) -> byt
     except OverflowError:
         raise Permanent(
             f"{request}: the response is larger than {request.max_bytes} bytes; "
-            f"request smaller pages or raise max_bytes",
+            "request smaller pages or raise max_bytes, up to [network] max_download and the quotas of the tenant",
             code="page-size",
         ) from None
 
@@ -221,6 +230,34 @@ def links(headers: Sequence[str], base: URL) -> dict[str, URL]:
             with contextlib.suppress(ValueError):
                 found.setdefault(rel, base.join(URL(target)))
     return found
+
+
+def resolve_redirect(url: URL, location: str) -> URL:
+    """Return the target of a redirect. Raises Permanent if it is not a URL with a valid host."""
+    try:
+        target = url.join(URL(location))
+        if target.scheme in ("http", "https"):
+            normalize_host(target.raw_host or "")
+    except ValueError:
+        raise Permanent(
+            f"{url.host} redirects to an address without a valid host; set the final address in the task",
+            code="url",
+        ) from None
+    return target
+
+
+def _check_bindings(request: Request, target: URL, secrets: SecretHosts) -> None:
+    """Refuse a redirect that carries a bound secret to another host. Many servers keep the query in a redirect."""
+    host, text = normalize_host(target.raw_host or ""), str(target)
+    foreign = frozenset(
+        value for value, hosts in secrets.items() if hosts is not None and not is_allowed(host, hosts)
+    )
+    if mask_text(text, foreign) != text:
+        raise Permanent(
+            f"{request}: the redirect to another host is refused, because its address contains a secret that may not "
+            "go there; set url to the final address",
+            code="secret",
+        )
 
 
 def _redirected(request: Request, status: int, target: URL) -> Request:

@@ -1,7 +1,5 @@
 """The options of the source `http`. They are checked when a task is submitted."""
 
-import re
-from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -12,11 +10,7 @@ from plugins.http.answer import Rule, check_path
 from plugins.http.body import Format
 from plugins.http.sign_in import Auth
 from plugins.http.template import misspelt, places
-from plugins.options import AnySecret, InvalidOption, MaybeSecret, about
-
-_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
-_VALUE = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f]*")
-"""The value of a header (RFC 9110)."""
+from plugins.options import AnySecret, InvalidOption, MaybeSecret, about, check_headers, check_hosts
 
 LARGEST = 1 << 30
 """Bytes of a response. It is held in memory as a whole."""
@@ -187,12 +181,6 @@ def origin(template: str) -> URL | None:
     )
 
 
-def check_headers(headers: Mapping[str, str]) -> None:
-    if not all(_NAME.fullmatch(name) and _VALUE.fullmatch(value) for name, value in headers.items()):
-        allowed = "names of letters, digits and -; values without line ends and control characters"
-        raise InvalidOption("headers", "contain characters that HTTP forbids", allowed=allowed)
-
-
 def check_url(template: str) -> None:
     try:
         url = origin(template)
@@ -204,3 +192,5 @@ def check_url(template: str) -> None:
         raise InvalidOption(
             "url", "contains a user name or password", remedy='use auth = {type = "basic", …}'
         )
+    if url is not None:
+        check_hosts("url", template)

@@ -16,7 +16,7 @@ from plugins.api import Cache, Permanent, PluginContext
 from plugins.http.answer import check_path, judge
 from plugins.http.fetch import Answer, Request
 from plugins.http.selector import Selector
-from plugins.options import AnySecret, InvalidOption, MaybeSecret, Secret, about
+from plugins.options import AnySecret, InvalidOption, MaybeSecret, Secret, about, check_headers, check_hosts
 
 Send = Callable[[Request], Awaitable[Answer]]
 
@@ -76,6 +76,10 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             raise InvalidOption("password", "is missing", remedy="password = {secret = NAME}")
         if self.type == "oauth2" and self.client_secret is None and self.refresh_token is None:
             raise InvalidOption("client_secret", "is missing", remedy="client_secret = {secret = NAME}")
+        for field in ("url", "token_url"):
+            if getattr(self, field):
+                check_hosts(field, getattr(self, field))
+        check_headers(self.headers)
         check_path("take", self.take)
 
 
@@ -85,6 +89,12 @@ class Grant(msgspec.Struct, frozen=True):
     token: str = ""
     headers: Mapping[str, str] = {}
     until: float = float("inf")
+
+    @property
+    def credentials(self) -> list[str]:
+        """The token, the encoded user and password, and the values of the cookies."""
+        cookies = [cookie.partition("=")[2] for cookie in self.headers.get("Cookie", "").split("; ")]
+        return [self.headers.get("Authorization", "").partition(" ")[2], *cookies]
 
 
 class Session:

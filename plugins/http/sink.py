@@ -30,11 +30,11 @@ from plugins.digits import to_json
 from plugins.http.answer import judge
 from plugins.http.client import Client
 from plugins.http.fetch import Request
-from plugins.http.options import check_headers, check_url
+from plugins.http.options import check_url
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Auth
 from plugins.http.template import misspelt, place, places
-from plugins.options import AnySecret, InvalidOption, MaybeSecret, Secret, about
+from plugins.options import AnySecret, InvalidOption, MaybeSecret, Secret, about, check_headers
 
 INVALID = frozenset({400, 422})
 """Statuses that refuse a record. If a request has several records, the refused one is unknown."""
@@ -110,7 +110,6 @@ class WebhookSink:
                 | ({} if grant is None else dict(grant.headers)),
                 body=body,
                 timeout=options.timeout,
-                hidden="" if grant is None else grant.token,
             )
         )
         if answer.status in INVALID and len(records) == 1:

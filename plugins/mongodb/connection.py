@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from urllib.parse import urlsplit
 
 import msgspec
@@ -33,6 +33,18 @@ FINAL = {2, 9, 14, 59, 121, 10334, 11000}
 class MongoOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The options of all MongoDB plugins."""
 
+    url_options: ClassVar[frozenset[str]] = frozenset({
+        "appName", "authSource", "compressors", "zlibCompressionLevel", "uuidRepresentation",
+        "authMechanism=DEFAULT", "authMechanism=PLAIN", "authMechanism=SCRAM-SHA-1", "authMechanism=SCRAM-SHA-256",
+        "directConnection", "loadBalanced", "replicaSet", "srvMaxHosts", "srvServiceName", "serverMonitoringMode",
+        "connectTimeoutMS", "heartbeatFrequencyMS", "localThresholdMS", "serverSelectionTimeoutMS", "socketTimeoutMS",
+        "timeoutMS", "maxConnecting", "maxIdleTimeMS", "maxPoolSize", "minPoolSize", "waitQueueTimeoutMS",
+        "maxStalenessSeconds", "readConcernLevel", "readPreference", "readPreferenceTags", "retryReads",
+        "journal", "retryWrites", "w", "wTimeoutMS",
+        "ssl", "tls", "tlsAllowInvalidCertificates", "tlsAllowInvalidHostnames", "tlsDisableOCSPEndpointCheck",
+        "tlsInsecure",
+    })  # fmt: skip
+
     url: Annotated[
         str,
         about(
@@ -49,7 +61,9 @@ class MongoOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     ] = 600.0
 
     def __post_init__(self) -> None:
-        parts = check_driver_url(self.url, SCHEMES, "mongodb://user@host:27017/database")
+        parts = check_driver_url(
+            self.url, SCHEMES, "mongodb://user@host:27017/database", self.url_options, several_hosts=True
+        )
         if not parts.path.strip("/"):
             raise InvalidOption("url", "names no database", remedy="add /DATABASE to it")
 

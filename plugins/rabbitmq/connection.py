@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import msgspec
 
@@ -27,6 +27,10 @@ logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # it logs each error tha
 class RabbitOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The options of all RabbitMQ plugins."""
 
+    url_options: ClassVar[frozenset[str]] = frozenset(
+        {"auth=plain", "cadata", "heartbeat", "name", "no_verify_ssl", "timeout"}
+    )
+
     url: Annotated[
         str,
         about("Server, user and virtual host. `amqps` encrypts.", "amqps://collect@mq.example.org/shop"),
@@ -34,7 +38,7 @@ class RabbitOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     password: Annotated[Secret | None, about("The password of the user in `url`.", {"secret": "MQ"})] = None
 
     def __post_init__(self) -> None:
-        check_driver_url(self.url, SCHEMES, "amqp://user@host:5672/vhost")
+        check_driver_url(self.url, SCHEMES, "amqp://user@host:5672/vhost", self.url_options)
         needs("url", "aiormq", "amqp")
 
 
@@ -55,8 +59,8 @@ class Rabbit:
 
             url = URL(self._options.url)
             port = url.port or SCHEMES[url.scheme]
-            address = await address_of(self._network, url.host or "", port)
-            tls: dict[str, Any] = {"server_hostname": url.host} if url.scheme == "amqps" else {}
+            address = await address_of(self._network, url.raw_host or "", port)
+            tls: dict[str, Any] = {"server_hostname": url.raw_host} if url.scheme == "amqps" else {}
             async with asyncio.timeout(PATIENCE):
                 given = url.update_query(name="collect-node").with_password(self._options.password or "guest")
                 self._connection = await aiormq.connect(

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -16,6 +17,11 @@ if TYPE_CHECKING:
 
 SCHEMES = ("redis", "rediss")
 PORT = 6379
+URL_OPTIONS = frozenset({
+    "client_name", "db", "health_check_interval", "protocol", "retry_on_timeout", "username",
+    "socket_connect_timeout", "socket_keepalive", "socket_timeout",
+    "ssl_ca_data", "ssl_cert_reqs", "ssl_check_hostname", "ssl_min_version",
+})  # fmt: skip
 PATIENCE = 30.0
 """Seconds to wait for any response from the server."""
 
@@ -33,7 +39,7 @@ class RedisOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     password: Annotated[Secret | None, about("The password.", {"secret": "CACHE"})] = None
 
     def __post_init__(self) -> None:
-        check_driver_url(self.url, SCHEMES, "redis://user@host:6379/0")
+        check_driver_url(self.url, SCHEMES, "redis://user@host:6379/0", URL_OPTIONS)
 
 
 class Connection:
@@ -48,7 +54,7 @@ class Connection:
         if self._redis is None:
             from redis.asyncio import Redis
 
-            parts = check_driver_url(self._options.url, SCHEMES, "")
+            parts = urlsplit(self._options.url)
             address = await address_of(self._network, parts.hostname or "", parts.port or PORT)
             self._redis = Redis.from_url(
                 self._options.url,

@@ -31,8 +31,8 @@ from plugins.api import (
 from plugins.http.answer import judge
 from plugins.http.client import Client
 from plugins.http.fetch import Answer, Request
-from plugins.http.options import check_headers
-from plugins.options import MaybeSecret, about, needs
+from plugins.http.options import LARGEST
+from plugins.options import MaybeSecret, about, check_headers, needs
 from plugins.web.urls import check_address
 
 GONE = 200
@@ -50,7 +50,7 @@ class FeedOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         dict[str, MaybeSecret], about("Headers.", {"Authorization": {"secret": "API_TOKEN"}})
     ] = {}
     timeout: Annotated[float, about("Seconds for the request.", 60, gt=0)] = 30.0
-    max_bytes: Annotated[int, about("The largest feed.", 50_000_000, ge=1)] = 16 << 20
+    max_bytes: Annotated[int, about("The largest feed.", 50_000_000, ge=1, le=LARGEST)] = 16 << 20
     stream: Annotated[str, about("A label for the records.", "news")] = ""
 
     def __post_init__(self) -> None:

@@ -4,9 +4,9 @@ from typing import Annotated
 
 import msgspec
 
-from plugins.http.options import check_headers
+from plugins.http.options import LARGEST
 from plugins.http.session import CONNECTIONS_PER_HOST
-from plugins.options import InvalidOption, MaybeSecret, about, needs
+from plugins.options import InvalidOption, MaybeSecret, about, check_headers, needs
 from plugins.web.page import Selectors, selector_fault
 from plugins.web.urls import check_address
 
@@ -48,7 +48,7 @@ class CrawlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         about("Headers. Only the servers of `urls` get them.", {"Accept-Language": "de"}),
     ] = {}
     timeout: Annotated[float, about("Seconds for one request.", 60, gt=0)] = 30.0
-    max_bytes: Annotated[int, about("The largest page or sitemap.", 52_428_800, ge=1)] = 16 << 20
+    max_bytes: Annotated[int, about("The largest page or sitemap.", 52_428_800, ge=1, le=LARGEST)] = 16 << 20
     stream: Annotated[str, about("A label for the records.", "pages")] = ""
 
     def __post_init__(self) -> None:

@@ -7,7 +7,8 @@ from collections.abc import Iterable
 
 from yarl import URL
 
-from plugins.options import InvalidOption
+from plugins.hosts import normalize_host
+from plugins.options import InvalidOption, check_hosts
 
 LONGEST = 2048
 """Characters of a URL, as in the sitemap protocol."""
@@ -23,6 +24,7 @@ def normal(link: str, base: str = "") -> str | None:
         url = URL(base, encoded=True).join(URL(link)) if base else URL(link)
         if url.scheme not in ("http", "https") or not url.raw_host or "@" in url.raw_authority:
             return None
+        normalize_host(url.raw_host)
         query = "&".join(part for part in url.raw_query_string.split("&") if not part.startswith(_TRACKING))
         text = f"{url.scheme}://{url.host_port_subcomponent}{url.raw_path}{'?' if query else ''}{query}"
     except ValueError:
@@ -57,6 +59,8 @@ def site_of(url: str) -> str:
 
 
 def check_address(field: str, url: str) -> None:
+    if "://" in url:
+        check_hosts(field, url)
     if normal(url) is None:
         raise InvalidOption(field, "must be http or https, without a user", allowed="https://example.org/…")
 

@@ -18,8 +18,10 @@ from plugins.api import CollectError, Dropped, Permanent, PluginContext, Retryab
 from plugins.http.answer import LONGEST_WAIT, seconds_until
 from plugins.http.cached import validators
 from plugins.http.client import Client
-from plugins.http.fetch import REDIRECTS, Request, explained, read_body
+from plugins.http.echo import EchoFilter
+from plugins.http.fetch import REDIRECTS, Request, explained, limit_size, read_body
 from plugins.http.permit import permitted
+from plugins.masking import mask_text
 from plugins.web.options import CrawlOptions
 from plugins.web.page import Page, read_html, read_sitemap, restrict, rules_for
 from plugins.web.urls import absolute, origin_of
@@ -71,6 +73,7 @@ class Visitor:
         self._timeout = aiohttp.ClientTimeout(total=self._options.timeout)
         self._trusted = set(map(origin_of, seeds))
         self._servers: defaultdict[str, _Server] = defaultdict(lambda: _Server(self._options))
+        self._echoes = EchoFilter(context)
         self.bytes = 0
 
     async def visit(self, url: str, *, start: bool, known: Page | None = None) -> Outcome:
@@ -122,7 +125,7 @@ class Visitor:
                     target = quote(
                         response.headers.get("Location", ""), punctuation, errors="surrogateescape"
                     )
-                    return Page("redirect", absolute([target], url))
+                    return Page("redirect", absolute([mask_text(target, self._echoes.bound)], url))
                 self._check(request, response.status, response.headers)
                 if response.status >= 300:
                     return Dropped(
@@ -138,7 +141,8 @@ class Visitor:
         kind = response.headers.get("Content-Type", "text/html").lower()
         if not ("html" in kind or (start and ("xml" in kind or url.endswith((".xml", ".txt", ".gz"))))):
             return None
-        body = await read_body(response, request)
+        body = await read_body(response, limit_size(request, self._context))
+        body = await self._echoes.mask_data(body, self._echoes.bound)
         self.bytes += len(body)
         page = read_sitemap(url, body) if start else None
         if page is None and "html" in kind:

@@ -133,7 +133,10 @@ async def test_no_spelling_of_loopback_is_connected_to(server: TestServer, host:
     try:
         with pytest.raises((Permanent, aiohttp.InvalidURL)) as caught:
             await pool.session().get(f"http://{host}:{server.port}/")
-        assert isinstance(caught.value, aiohttp.InvalidURL) or "[network] allow" in str(caught.value)
+        reasons = ("[network] allow", "is not a valid host")
+        assert isinstance(caught.value, aiohttp.InvalidURL) or any(
+            text in str(caught.value) for text in reasons
+        )
     finally:
         await pool.close()
 

@@ -16,6 +16,7 @@ from node.services.secrets.mesh_secrets import MeshSecrets
 from node.spec.isolation import owns_secret
 from node.spec.model import Section
 from node.spec.problems import MASK, Problems
+from plugins.hosts import InvalidHost, normalize_pattern
 
 LONGEST = 64 * 1024
 """Maximum characters in a value. Certificates and keys have a few thousand."""
@@ -87,13 +88,21 @@ async def _body(request: web.Request) -> SecretBody:
     if body.hosts == []:
         problems.add("/hosts", "is empty", remedy="name a host, or leave out hosts to allow any")
     for index, host in enumerate(body.hosts or ()):
-        if not _HOST.fullmatch(host):
+        if not _is_pattern(host):
             remedy = "give a name or an address without scheme, port and path"
             allowed = ["api.example.com", "*.example.com", "192.0.2.7"]
             problems.add(f"/hosts/{index}", "is not a host", value=host, allowed=allowed, remedy=remedy)
     if problems.items:
         raise invalid(problems.items, "the secret")
     return body
+
+
+def _is_pattern(host: str) -> bool:
+    try:
+        normalize_pattern(host)
+    except InvalidHost:
+        return False
+    return _HOST.fullmatch(host) is not None
 
 
 _PATH = "/v1/secrets/{name}"

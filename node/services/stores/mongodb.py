@@ -18,13 +18,19 @@ DEEPEST = 50
 """Maximum nesting depth of a document. MongoDB allows 100."""
 
 
+class _StoreOptions(MongoOptions):
+    """The URL comes from node.toml and not from a task, so it may name files of the host."""
+
+    url_options = MongoOptions.url_options | {"tlsCAFile", "tlsCRLFile"}
+
+
 class MongoStore:
     """A `Store`."""
 
     tables: Sequence[str] = (TASKS, RUNS, LETTERS)
 
     def __init__(self, config: StoreConfig) -> None:
-        self._options = MongoOptions(url=config.url, password=config.password(), collection=TASKS)
+        self._options = _StoreOptions(url=config.url, password=config.password(), collection=TASKS)
         self._mongo = Mongo(self._options)
 
     async def open(self) -> None:

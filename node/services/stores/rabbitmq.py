@@ -39,6 +39,12 @@ PAUSE = 1.0
 """Seconds before a task goes back to the queue because the mesh cannot take it now."""
 
 
+class _StoreOptions(RabbitOptions):
+    """The URL comes from node.toml and not from a task, so it may name files of the host."""
+
+    url_options = RabbitOptions.url_options | {"cafile", "capath"}
+
+
 class Broker:
     def __init__(self, host: Host, config: StoreConfig) -> None:
         self._host, self._config = host, config
@@ -52,7 +58,7 @@ class Broker:
 
     async def serve(self, connected: Callable[[], None]) -> None:
         """Work until the connection fails. Raises CollectError."""
-        options = RabbitOptions(url=self._config.url, password=self._config.password())
+        options = _StoreOptions(url=self._config.url, password=self._config.password())
         rabbit, arrived = Rabbit(options), asyncio.Queue[DeliveredMessage]()
         try:
             with explained(options):

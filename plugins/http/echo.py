@@ -1,0 +1,106 @@
+"""Masks the credentials that a server repeats in its response.
+
+The author of a task chooses where a secret goes in a request, and many servers quote a parameter that they do not
+understand. Masking the records would come too late, because an expression can cut or reverse a text. So the response
+is masked before anything reads it.
+
+An error response loses every secret and token. A successful response is data, so it loses only those that the author
+must not see: secrets that are bound to hosts, and tokens that were obtained with them.
+"""
+
+import dataclasses
+from collections.abc import Iterable
+
+from multidict import CIMultiDict
+from yarl import URL
+
+from plugins.api import PluginContext
+from plugins.http.fetch import Answer
+from plugins.masking import MIN_LENGTH, mask_text, may_contain
+from plugins.options import MASK
+
+MIN_LENGTH_IN_DATA = 8
+"""Shortest secret that is masked in a successful response. A shorter one would match ordinary data."""
+
+
+class EchoFilter:
+    """Masks the responses of one plugin instance."""
+
+    def __init__(self, context: PluginContext) -> None:
+        self._context = context
+        self._alerted = False
+        self.bound = frozenset(
+            value
+            for value, hosts in context.secrets.items()
+            if hosts is not None and len(value) >= MIN_LENGTH_IN_DATA
+        )
+
+    async def mask_answer(
+        self, answer: Answer, *, tokens: Iterable[str] = (), user_names: Iterable[str] = ()
+    ) -> Answer:
+        """Return the answer without credentials.
+
+        Args:
+            answer: A response with any status.
+            tokens: What signing in has added to the request.
+            user_names: Secrets that only say who signs in. Records may contain them, for example as an author.
+
+        """
+        if answer.status < 300:
+            values = self.bound.difference(user_names).union(tokens if self.bound else ())
+            values = frozenset(value for value in values if len(value) >= MIN_LENGTH_IN_DATA)
+            body = await self.mask_data(answer.body, values)
+        else:
+            values = frozenset(
+                value for value in (*self._context.secrets, *tokens) if len(value) >= MIN_LENGTH
+            )
+            body = _mask_body(answer.body, values)
+        if not values:
+            return answer
+        return dataclasses.replace(
+            answer,
+            body=body,
+            reason=mask_text(answer.reason, values),
+            url=_mask_url(answer.url, values),
+            headers=CIMultiDict((name, mask_text(text, values)) for name, text in answer.headers.items()),
+            links={relation: _mask_url(url, values) for relation, url in answer.links.items()},
+        )
+
+    async def mask_data(self, body: bytes, values: frozenset[str]) -> bytes:
+        """Mask the body of a successful response. This changes data, so it raises an alert.
+
+        A credential in the query of a link raises none, because many APIs repeat it in the link to the next page.
+        """
+        if not values or not (b"\0" in body[:4] or may_contain(body, values)):
+            return body
+        masked = _mask_body(body, values)
+        if not self._alerted and _count_masks(masked) > _count_masks(body):
+            self._alerted = True
+            await self._context.alert(
+                f"a response contains a secret that is bound to hosts, so the records have {MASK} in its place; "
+                "if the value is not a credential, write it into the task as plain text"
+            )
+        return masked
+
+
+def _mask_body(body: bytes, values: frozenset[str]) -> bytes:
+    """Other charsets than UTF-16 are read as UTF-8, which keeps every byte that is not masked."""
+    encoding, errors = "utf-8", "surrogateescape"
+    if b"\0" in body[:4] and len(body) % 2 == 0:
+        big_endian = body.startswith((b"\xfe\xff", b"\0"))
+        encoding, errors = "utf-16-be" if big_endian else "utf-16-le", "surrogatepass"
+    return mask_text(body.decode(encoding, errors), values).encode(encoding, errors)
+
+
+def _mask_url(url: URL, values: frozenset[str]) -> URL:
+    return URL.build(
+        scheme=url.scheme,
+        authority=url.raw_authority,
+        path=mask_text(url.raw_path, values),
+        query_string=mask_text(url.raw_query_string, values),
+        encoded=True,
+    )
+
+
+def _count_masks(body: bytes) -> int:
+    return body.count(MASK.encode()) - body.count(f"={MASK}".encode())
