@@ -518,8 +518,8 @@ class Collector(Protocol):
         warm()        async; a scheduled run starts in a few seconds, with another instance. Load drivers, sign in and
                       fill the cache, but read no records
         notes         dict of JSON values, set by `plan`: what the plan covers of each part of the source, such as a
-                      file. If the run is published, later plans of incremental and range runs find it in
-                      `CollectRequest.notes`. A collector with `notes` may run incrementally without a field
+                      file. If the run is published, later plans find it in `CollectRequest.notes`.
+                      A collector with `notes` may run incrementally without a field
         acknowledge(position)
                       async; all sinks have stored the records up to this position, so the source may forget them
         full          bool: the source gives no more records before the next `acknowledge`. The pipeline then commits at

@@ -34,7 +34,7 @@ LAYERS = {
     "state": ("state", "sharding", "gossip", "cryptography", "pycrdt", "pyroaring", "msgspec", "xxhash"),
     "plugins": (
         "plugins", "msgspec", "aiohttp", "aiormq", "asyncmy", "asyncpg", "bson", "jmespath", "obstore", "pamqp",
-        "pyarrow", "pymongo", "redis", "yarl", "feedparser", "multidict", "protego", "selectolax",
+        "pyarrow", "pymongo", "redis", "yarl", "feedparser", "multidict", "protego", "selectolax", "webencodings",
     ),
     "tui": ("tui", "node.client", "node.schema", "rich", "msgspec"),
     "node": (

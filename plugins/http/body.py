@@ -6,6 +6,7 @@ XML is an object: elements by name, repeated ones as a list, attributes as `@nam
 
 import contextlib
 import csv
+import gzip
 import io
 import json
 import re
@@ -54,15 +55,15 @@ def unpack(body: bytes, limit: int) -> bytes:
     """The content of a gzip file, other bodies as they are. Raises OverflowError above `limit` bytes."""
     if not body.startswith(b"\x1f\x8b\x08"):
         return body
-    reader = zlib.decompressobj(wbits=31)
     try:
-        content = reader.decompress(body, limit + 1)
-    except zlib.error as error:
+        with gzip.GzipFile(fileobj=io.BytesIO(body)) as file:  # it reads all members, not only the first
+            content = file.read(limit + 1)
+    except EOFError:
+        raise Unreadable("gzip that ends too early") from None
+    except (zlib.error, gzip.BadGzipFile) as error:
         raise Unreadable(f"damaged gzip ({error})") from None
     if len(content) > limit:
         raise OverflowError
-    if not reader.eof:
-        raise Unreadable("gzip that ends too early")
     return content
 
 
@@ -118,8 +119,12 @@ def _line(line: bytes) -> Any:
 
 
 def decoded(body: bytes, charset: str | None) -> str:
-    """The text in the declared charset, else in UTF-8, else in Windows-1252, as browsers read it."""
-    for name in (charset, "utf-16" if body.startswith(_UTF_16) else "utf-8-sig"):
+    """The text as its byte order mark says, else in the declared charset, else in UTF-8, else in Windows-1252."""
+    if body.startswith((BOM, *_UTF_16)):
+        charset = "utf-8-sig" if body.startswith(BOM) else "utf-16"
+    elif charset is not None and charset.lower() in ("iso-8859-1", "latin1"):
+        charset = "cp1252"  # as browsers read it
+    for name in (charset, "utf-8-sig"):
         try:
             return body.decode(name or "utf-8-sig")
         except (LookupError, ValueError):

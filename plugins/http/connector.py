@@ -17,6 +17,8 @@ CONNECT_TIMEOUT = 10.0
 """Seconds to connect."""
 READ_TIMEOUT = 600.0
 """Seconds that a server may stay silent, for requests that set no timeout of their own."""
+MAX_HEADER_BYTES = 64 << 10
+"""Bytes of one response header. The Content-Security-Policy of a large site exceeds aiohttp's default of 8 KB."""
 
 
 class RuledResolver(AbstractResolver):
@@ -72,6 +74,8 @@ def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.Clie
         connector=connector,
         middlewares=(through_proxy,),
         trust_env=False,
+        max_line_size=MAX_HEADER_BYTES,
+        max_field_size=MAX_HEADER_BYTES,
         cookie_jar=aiohttp.DummyCookieJar(),
         timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT, sock_read=READ_TIMEOUT),
         headers={"User-Agent": "collect-node"},

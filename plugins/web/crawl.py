@@ -4,14 +4,20 @@ Requests run ahead, but their results are taken in the order of the frontier. So
 
 If a page fails, the first URL of the site is requested. If that fails too, the site is down, and the shard tries later.
 Otherwise the page gets one more request before it becomes a dead letter.
+
+A record always has the URL from which its content came. A redirect only adds its target to the frontier.
+
+A finished shard is compared with the last published crawl (`plugins.web.losses`), and fails if it has lost pages. To
+find that crawl, each plan notes its own name, and each finished shard stores its last position under that name in the
+durable cache. The node passes on only the notes of published runs.
 """
 
 import asyncio
 import hashlib
 import time
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Sequence
-from typing import NamedTuple
+from collections.abc import AsyncIterator, Iterable, Sequence
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -31,11 +37,12 @@ from plugins.api import (
 )
 from plugins.http.cached import VALIDATORS_KEPT
 from plugins.http.session import MAX_REDIRECTS
-from plugins.web.frontier import Frontier
+from plugins.web.frontier import KEPT, RECORDED, Frontier, Result
+from plugins.web.losses import Results, compare_crawls, list_failures, was_read
 from plugins.web.options import CrawlOptions
 from plugins.web.page import Page
-from plugins.web.urls import Scope, normal, site_of
-from plugins.web.visitor import REFUSED, Outcome, Visitor
+from plugins.web.urls import Scope, leads_to_login, normal, site_of
+from plugins.web.visitor import GONE, REFUSED, Outcome, Visitor
 
 AHEAD = 16
 """Visits that are started for each request that may run at once. With fewer, one slow page holds up the others."""
@@ -44,6 +51,11 @@ WARM_SITES = 8
 """The number of sites warmed up before a run. The shards of other sites may start much later."""
 PAUSE = 1.0
 """Seconds between a failed request and its retry."""
+PROBES = 10
+"""How many missing pages are requested to see whether a site that has shrunk has really removed them."""
+REMEDY = (
+    "To accept a smaller result once, use `collect state reset`; to tolerate such losses, set max_lost_pages"
+)
 _decode_page = msgspec.msgpack.Decoder(Page).decode
 
 
@@ -53,7 +65,10 @@ class CrawlCollector:
     Options = CrawlOptions
     budgeted = True
     steady = False
-    harmless = frozenset({"concurrency", "delay", "headers", "max_bytes", "timeout", "user_agent"})
+    harmless = frozenset(
+        {"concurrency", "delay", "headers", "max_bytes", "max_lost_pages", "timeout", "user_agent"}
+    )
+    notes: dict[str, Any] = {}  # noqa: RUF012 -- replaced by `plan`
 
     @staticmethod
     def hosts(options: CrawlOptions) -> list[str]:
@@ -71,8 +86,13 @@ class CrawlCollector:
         for seeds in list(self._seeds.values())[:WARM_SITES]:
             await Visitor(self._context, seeds).warm(seeds[0])
 
-    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
-        return [ShardPlan(key=key, affinity=site_of(seeds[0])) for key, seeds in self._seeds.items()]
+    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
+        """A shard has no fixed end, so its `end` carries the names of this crawl and of the last published one."""
+        self.notes = {"crawl": _digest([request.task, request.run])}
+        names = [self.notes["crawl"], request.notes.get("crawl")]
+        return [
+            ShardPlan(key=key, end=names, affinity=site_of(seeds[0])) for key, seeds in self._seeds.items()
+        ]
 
     def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         return _Crawl(self._context, self._seeds[context.shard.key]).batches(context)
@@ -109,12 +129,19 @@ class _Crawl:
         self._visitor = Visitor(context, seeds)
         self._visits: deque[_Visit] = deque()
         self._redirects: dict[str, list[str]] = {}
+        self._originals: dict[str, Result] = {}
+        """Canonical pages that were requested ahead of their turn, and were not recorded then."""
+        self._before: Results | None = {}
+        """The results of the last published crawl. None: there was one, but its results are no longer stored."""
         self._found = _Found()
         self._variant = _digest([Page.__struct_fields__, options.fields, options.headers, options.user_agent])
         """The prefix of the cache keys. It covers everything that affects what is extracted from a page."""
 
     async def batches(self, context: CollectContext) -> AsyncIterator[Batch]:
         position = context.resume
+        name, last = context.shard.end or (None, None)
+        if last is not None:
+            self._before = await self._load_results(f"{last} {context.shard.key}")
         if position is not None:
             await self._frontier.restore(position)
         for url in self._seeds:
@@ -133,6 +160,43 @@ class _Crawl:
             for visit in self._visits:
                 visit.outcome.cancel()
             await asyncio.gather(*(visit.outcome for visit in self._visits), return_exceptions=True)
+        await self._check_losses()
+        finished = {f"{name} {context.shard.key}": msgspec.json.encode(position)}
+        await self._cache.put("frontier", finished, ttl=KEPT, durable=True)
+
+    async def _load_results(self, key: str) -> Results | None:
+        """The results of a finished shard. None: they have expired, or the task comes from another mesh."""
+        if not (stored := await self._cache.get("frontier", [key], durable=True)):
+            return None
+        frontier = Frontier(self._cache)
+        try:
+            await frontier.restore(msgspec.json.decode(stored[key]))
+        except Retryable as error:
+            if error.code != "frontier":
+                raise
+            return None
+        return frontier.results
+
+    async def _check_losses(self) -> None:
+        """Raises Permanent if the crawl must not replace the last published one."""
+        now, allowed = self._frontier.results, self._options.max_lost_pages
+        losses = list_failures(now) if self._before is None else compare_crawls(self._before, now)
+        if losses.count <= allowed and losses.halved and len(losses.missing) > allowed:
+            for url in losses.missing[:: -(-len(losses.missing) // PROBES)]:
+                if not _is_gone(await self._visitor.visit(url, start=False)):
+                    losses.reasons[url] = (
+                        "it has no record now, and less than half as many pages as before have one"
+                    )
+                    losses.count = len(losses.missing)
+                    break
+        if losses.count > allowed:
+            url, reason = next(iter(losses.reasons.items()))
+            what = "the last result has" if self._before else "the last result may have"
+            raise Permanent(
+                f"the crawl could not read {losses.count:,} pages that {what}, so that result stays; for example "
+                f"{url}: {reason}. Crawl again with `collect run`. {REMEDY}",
+                code="lost-pages",
+            )
 
     async def _fill(self, context: CollectContext) -> CollectError | None:
         """Take pages until a batch is due, or until an error ends the attempt."""
@@ -140,7 +204,8 @@ class _Crawl:
         while self._visits or self._frontier.waiting:
             await self._start_visits()
             try:
-                self._take(self._visits[0], await self._outcome(self._visits[0]))
+                if not self._frontier.has_record((visit := self._visits[0]).url):
+                    await self._take(visit, await self._outcome(visit))
             except CollectError as error:
                 return error
             self._visits.popleft()
@@ -159,11 +224,22 @@ class _Crawl:
         if not waiting or len(self._visits) > most // 2:
             return
         taken = [waiting.popleft() for _ in range(min(len(waiting), most - len(self._visits)))]
-        cached = await self._cache.get("page", [self._variant + url for url, _ in taken])
-        for url, depth in taken:
+        self._visits += await self._request(taken)
+
+    async def _request(self, urls: Sequence[tuple[str, int]]) -> list[_Visit]:
+        """Start to visit these URLs, which come with their depths."""
+        cached = await self._cache.get("page", [self._variant + url for url, _ in urls])
+        visits = []
+        for url, depth in urls:
             known = _decode_page(data) if (data := cached.get(self._variant + url)) else None
-            outcome = asyncio.create_task(self._visitor.visit(url, start=not depth, known=known))
-            self._visits.append(_Visit(url, depth, known, time.monotonic(), outcome))
+            outcome = asyncio.create_task(self._visit_once(url, depth, known))
+            visits.append(_Visit(url, depth, known, time.monotonic(), outcome))
+        return visits
+
+    async def _visit_once(self, url: str, depth: int, known: Page | None) -> Outcome:
+        if self._frontier.has_record(url):
+            return Dropped("it was recorded as the canonical page of another one")
+        return await self._visitor.visit(url, start=not depth, known=known)
 
     async def _outcome(self, visit: _Visit) -> Outcome:
         """Raises Retryable if the site is down, has locked the crawler out, or asks for a long wait."""
@@ -176,6 +252,12 @@ class _Crawl:
         if isinstance(outcome, Retryable) and outcome.patience is not None:
             raise outcome
         if (
+            isinstance(outcome, Retryable)
+            and not self._options.max_lost_pages
+            and was_read(self._before or {}, visit.url)
+        ):
+            raise Retryable(f"{outcome}; the last crawl could read it. {REMEDY}", code=outcome.code)
+        if (
             _refused(outcome)
             and visit.url not in self._seeds
             and _refused(await self._visitor.visit(self._seeds[0], start=False))
@@ -186,25 +268,60 @@ class _Crawl:
             )
         return outcome
 
-    def _take(self, visit: _Visit, outcome: Outcome) -> None:
+    async def _take(self, visit: _Visit, outcome: Outcome) -> None:
+        url = visit.url
         if not isinstance(outcome, Page):
-            self._leave_out(visit.url, outcome)
-        elif outcome.kind == "redirect" and self._loops(visit.url, outcome.links):
-            self._leave_out(visit.url, Dropped("redirect to itself", example=visit.url))
-        elif outcome.kind == "redirect" and not any(map(self._scope.has_site, outcome.links)):
-            self._leave_out(visit.url, Dropped("redirect to another site", example="".join(outcome.links)))
+            self._leave_out(url, outcome)
+        elif outcome.kind == "redirect":
+            self._take_redirect(visit, outcome)
+        elif outcome.kind != "html":
+            self._take_sitemap(visit, outcome)
+        elif self._frontier.is_sitemap(url):
+            self._leave_out(url, Dropped("a web page instead of a sitemap", example=url))
+        elif outcome.noindex and self._options.robots:
+            self._follow(visit, outcome)
+            self._found.dropped.append(Dropped("the page says noindex", example=url))
+            self._frontier.set_result(url, Result("failed", "the page says noindex"))
+        elif original := await self._find_original(visit, outcome):
+            self._follow(visit, outcome)
+            self._found.dropped.append(Dropped("a duplicate of its canonical page", example=url))
+            self._frontier.set_result(url, Result("duplicate", original))
         else:
-            data = msgspec.msgpack.encode(outcome)
-            self._found.size += len(data)
-            if outcome.validators and outcome is not visit.known:
-                self._found.changed[self._variant + visit.url] = data
-            self._follow(outcome, visit.depth)
-            if outcome.kind == "html":
-                self._record(visit, outcome)
-            elif foreign := [url for url in outcome.links if not self._scope.has_site(url)]:
-                self._found.dropped.append(
-                    Dropped("the sitemap names a site that is not in hosts", len(foreign), foreign[0])
-                )
+            self._record(visit, outcome)
+
+    def _take_redirect(self, visit: _Visit, page: Page) -> None:
+        url, target, frontier = visit.url, "".join(page.links), self._frontier
+        if self._loops(url, page.links):
+            self._leave_out(url, Dropped("redirect to itself", example=url))
+            return
+        if leads_to_login(url, target):
+            reason = (
+                f"{url} redirects to the login page {target.partition('?')[0]}; check headers, or set exclude"
+            )
+            self._leave_out(url, Permanent(reason, code="login"))
+            return
+        if not (target and self._scope.has_site(target)):
+            self._leave_out(url, Dropped("redirect to another site", example=target))
+        elif frontier.is_sitemap(url):
+            self._expect_sitemaps(page.links)
+        self._follow(visit, page)
+        frontier.set_result(url, Result("redirect" if page.temporary else "moved", target))
+
+    def _take_sitemap(self, visit: _Visit, page: Page) -> None:
+        if page.kind == "index":
+            self._expect_sitemaps(filter(self._scope.has_site, page.links))
+        self._follow(visit, page)
+        empty = Result("failed", "the sitemap is empty", sitemap=True)
+        self._frontier.set_result(visit.url, Result("sitemap") if page.links else empty)
+        if foreign := [url for url in page.links if not self._scope.has_site(url)]:
+            self._found.dropped.append(
+                Dropped("the sitemap names a site that is not in hosts", len(foreign), foreign[0])
+            )
+
+    def _expect_sitemaps(self, urls: Iterable[str]) -> None:
+        for url in urls:
+            if url not in self._frontier.known:
+                self._frontier.set_result(url, Result("waiting", sitemap=True))
 
     def _loops(self, url: str, target: list[str]) -> bool:
         """Note a redirect. True: it leads back to itself, perhaps through other redirects."""
@@ -215,19 +332,31 @@ class _Crawl:
         return target == [url]
 
     def _leave_out(self, url: str, why: Dropped | CollectError) -> None:
-        """A link may lead nowhere, but a URL of the task must not."""
+        """A link may lead nowhere. A URL of the task, a sitemap and a page that is refused become dead letters."""
+        reason = f"{why.reason} ({why.example})" if isinstance(why, Dropped) else str(why)
+        result = Result("gone" if _is_gone(why) else "failed", reason)
         if isinstance(why, Dropped):
-            if url not in self._seeds:
-                self._found.dropped.append(why)
-                return
-            why = Permanent(f"the crawl cannot start: {why.reason} ({why.example}); correct urls", code="url")
-        if url in self._seeds and len(self._options.urls) == 1:
+            if url in self._seeds:
+                why = Permanent(f"the crawl cannot start: {reason}; correct urls", code="url")
+            elif self._frontier.is_sitemap(url):
+                why = Permanent(f"a sitemap of the index cannot be read: {reason}", code="sitemap")
+            elif _refused(why) and why.example.startswith(("401", "403")):
+                why = Permanent(f"{reason}; check headers, or set exclude", code="refused")
+        if isinstance(why, Dropped):
+            self._found.dropped.append(why)
+        elif url in self._seeds and len(self._options.urls) == 1:
             raise why
-        self._found.rejected.append(Rejected(url, str(why), why.code))
+        else:
+            self._found.rejected.append(Rejected(url, str(why), why.code))
+        self._frontier.set_result(url, result)
 
-    def _follow(self, page: Page, depth: int) -> None:
-        options, frontier = self._options, self._frontier
-        depth += page.kind == "html"
+    def _follow(self, visit: _Visit, page: Page) -> None:
+        """Cache the page, and add its links to the frontier."""
+        options, frontier, data = self._options, self._frontier, msgspec.msgpack.encode(page)
+        self._found.size += len(data)
+        if page.validators and page is not visit.known:
+            self._found.changed[self._variant + visit.url] = data
+        depth = visit.depth + (page.kind == "html")
         if (page.nofollow and options.robots) or (options.depth is not None and depth > options.depth):
             return
         within = self._scope.has_site if depth == 0 and page.kind != "sitemap" else self._scope.has
@@ -239,16 +368,36 @@ class _Crawl:
                 frontier.add(url, depth)
 
     def _record(self, visit: _Visit, page: Page) -> None:
-        options, url = self._options, visit.url
-        if options.canonical and page.canonical and self._scope.has(page.canonical):
-            url = page.canonical
-        if page.noindex and options.robots:
-            self._found.dropped.append(Dropped("the page says noindex", example=visit.url))
-        elif self._frontier.claim(url):
-            links = {"links": page.links} if options.links else {}
-            self._found.records.append({"url": url, "depth": visit.depth, **page.fields, **links})
+        self._follow(visit, page)
+        links = {"links": page.links} if self._options.links else {}
+        self._found.records.append({"url": visit.url, "depth": visit.depth, **page.fields, **links})
+        self._frontier.set_result(visit.url, _describe(page))
+
+    async def _find_original(self, visit: _Visit, page: Page) -> str | None:
+        """The canonical URL of a page, if the page there has a record that makes this one redundant.
+
+        A canonical link is only a claim: many sites name their home page on every page. So the canonical page is
+        requested now, if it has not been visited yet, and the two are compared.
+        """
+        url, frontier = page.canonical, self._frontier
+        if not self._options.canonical or url is None or url == visit.url or not self._scope.has(url):
+            return None
+        known = frontier.results.get(url) or self._originals.get(url)
+        if known is not None and not _is_duplicate(visit.url, page, url, known):
+            return None
+        if frontier.has_record(url):
+            return url
+        ahead = next((other for other in self._visits if other.url == url), None)
+        ahead = ahead or (await self._request([(url, visit.depth)]))[0]
+        original = await ahead.outcome
+        if not isinstance(original, Page) or original.kind != "html" or original.noindex:
+            self._originals[url] = Result("failed")
+        elif _is_duplicate(visit.url, page, url, _describe(original)):
+            self._record(ahead, original)
+            return url
         else:
-            self._found.dropped.append(Dropped("another page has the same canonical URL", example=visit.url))
+            self._originals[url] = _describe(original)
+        return None
 
     async def _batch(self, start: Position) -> Batch:
         found, self._found = self._found, _Found()
@@ -256,6 +405,23 @@ class _Crawl:
         await self._cache.put("page", found.changed, ttl=VALIDATORS_KEPT)
         end = await self._frontier.save()
         return Batch(self._options.stream, found.records, start, end, size, found.rejected, found.dropped)
+
+
+def _describe(page: Page) -> Result:
+    fields = {name: value for name, value in page.fields.items() if name != "title"}
+    return Result("login" if page.login else "page", f"{_digest(page.fields['title'])}:{_digest(fields)}")
+
+
+def _is_duplicate(url: str, page: Page, canonical: str, original: Result) -> bool:
+    """Whether the fields of both pages are equal. The title may differ if the URLs differ only in their queries."""
+    own = _describe(page).detail
+    if url.partition("?")[0] == canonical.partition("?")[0]:
+        own = own[own.index(":") :]
+    return original.kind in RECORDED and original.detail.endswith(own)
+
+
+def _is_gone(outcome: Outcome) -> bool:
+    return isinstance(outcome, Dropped) and outcome.reason == GONE
 
 
 def _refused(outcome: Outcome) -> bool:

@@ -1,4 +1,4 @@
-"""Which URLs a crawl knows, and which it visits next.
+"""Which URLs a crawl knows, which it visits next, and what it found at the others.
 
 A position must be small, and a frontier is not. So the frontier is a chain of segments in the durable cache. A segment
 holds what was added since the one before, and is named by its hash. A position is the number of visited URLs and the
@@ -9,8 +9,10 @@ committed always leads to exactly the frontier of its records, even if two nodes
 """
 
 import hashlib
+import itertools
 import zlib
 from collections import deque
+from typing import Literal
 
 import msgspec
 
@@ -18,11 +20,29 @@ from plugins.api import Cache, Position, Retryable
 
 KEPT = 90 * 86_400.0
 """Seconds for which a segment is kept. A crawl must end within this time."""
-SEGMENT = 1400
-"""Entries of a segment. This many URLs of maximum length fit into one cache value."""
+SEGMENT = 700
+"""Entries of a segment. This many pairs of URLs of maximum length fit into one cache value."""
+RECORDED = ("page", "login")
+"""The kinds of results that have a record."""
 
-Entry = tuple[str, int | None]
-"""A URL to visit and its depth. A depth of None marks a URL that already has a record."""
+
+class Result(msgspec.Struct, frozen=True, array_like=True):
+    """What a crawl found at a URL. `sitemap`: a sitemap index names the URL. `detail` depends on `kind`:
+
+    page, login       a digest of the title, a colon, and a digest of the other fields. A login has a password field
+    moved, redirect   the target of a permanent or a temporary redirect
+    duplicate         the canonical URL, which has the record
+    gone, failed      the reason
+    sitemap, waiting  nothing. Only a URL with `sitemap` has a result while it is waiting
+    """
+
+    kind: Literal["page", "login", "moved", "redirect", "duplicate", "gone", "failed", "sitemap", "waiting"]
+    detail: str = ""
+    sitemap: bool = False
+
+
+Entry = tuple[str, int | Result | None]
+"""A URL to visit and its depth, or a URL and its result. Version 1.0.0 wrote None for a URL that has a record."""
 
 
 class Frontier:
@@ -33,7 +53,7 @@ class Frontier:
         self.known: set[str] = set()
         self.waiting: deque[tuple[str, int]] = deque()
         self.visited = 0
-        self._recorded: set[str] = set()
+        self.results: dict[str, Result] = {}
         self._unsaved: list[Entry] = []
         self._head = ""
 
@@ -43,13 +63,17 @@ class Frontier:
             self.waiting.append((url, depth))
             self._unsaved.append((url, depth))
 
-    def claim(self, url: str) -> bool:
-        """Whether this is the first record with this URL."""
-        if url in self._recorded:
-            return False
-        self._recorded.add(url)
-        self._unsaved.append((url, None))
-        return True
+    def set_result(self, url: str, result: Result) -> None:
+        if self.is_sitemap(url):
+            result = msgspec.structs.replace(result, sitemap=True)
+        self.results[url] = result
+        self._unsaved.append((url, result))
+
+    def is_sitemap(self, url: str) -> bool:
+        return url in self.results and self.results[url].sitemap
+
+    def has_record(self, url: str) -> bool:
+        return url in self.results and self.results[url].kind in RECORDED
 
     async def save(self) -> Position:
         segments = {}
@@ -67,9 +91,11 @@ class Frontier:
         while name:
             name, entries = await self._segment(name)
             segments.append(entries)
-        for entries in reversed(segments):
-            self.waiting.extend((url, depth) for url, depth in entries if depth is not None)
-            self._recorded.update(url for url, depth in entries if depth is None)
+        for url, entry in itertools.chain.from_iterable(reversed(segments)):
+            if isinstance(entry, int):
+                self.waiting.append((url, entry))
+            else:
+                self.results[url] = entry or Result("page")
         self.known = {url for url, _ in self.waiting}
         for _ in range(self.visited):
             self.waiting.popleft()

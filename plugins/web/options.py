@@ -26,6 +26,14 @@ class CrawlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         about("Follow at most this many links in a row. 0: only `urls` and the pages of sitemaps.", 2),
     ] = None
     max_pages: Annotated[int, about("The most URLs to visit for each site.", 1000, ge=1)] = 100_000
+    max_lost_pages: Annotated[
+        int,
+        about(
+            "How many pages of the last result a site may lose to errors, logins or robots.txt before the run fails.",
+            20,
+            ge=0,
+        ),
+    ] = 0
     fields: Annotated[
         Selectors,
         about(
@@ -34,7 +42,9 @@ class CrawlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         ),
     ] = {}
     links: Annotated[bool, about("Add the field `links`: all URLs that the page links to.", True)] = False
-    canonical: Annotated[bool, about("Pages with the same canonical URL give one record.", False)] = True
+    canonical: Annotated[
+        bool, about("Leave out a page that is a duplicate of its canonical page.", False)
+    ] = True
     robots: Annotated[bool, about("Obey robots.txt, and `noindex` and `nofollow` in pages.", False)] = True
     concurrency: Annotated[
         int, about("Requests at once to each host, up to 16.", 1, ge=1, le=CONNECTIONS_PER_HOST)
@@ -54,6 +64,7 @@ class CrawlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         needs("urls", "selectolax", "web")
         needs("urls", "protego", "web")
+        needs("urls", "webencodings", "web")
         check_headers({**self.headers, "User-Agent": self.user_agent})
         for url in self.urls:
             check_address("urls", url)

@@ -8,6 +8,7 @@ import msgspec
 
 from plugins.api import Record
 from plugins.http.body import decoded, read
+from plugins.web.charset import parse_html
 from plugins.web.urls import absolute, normal
 
 if TYPE_CHECKING:
@@ -15,15 +16,6 @@ if TYPE_CHECKING:
 
 Selectors = dict[str, str | list[str]]
 
-_CHARSET = re.compile(rb"""<meta[^>]+charset\s*=\s*["']?([\w-]+)""", re.IGNORECASE)
-_SUPERSETS = {
-    "iso-8859-1": "cp1252",
-    "shift_jis": "cp932",
-    "gb2312": "gb18030",
-    "gbk": "gb18030",
-    "euc-kr": "cp949",
-}
-"""What browsers take these names for (WHATWG Encoding)."""
 _REFRESH = re.compile(r"""url\s*=\s*["']?([^"']+)""", re.IGNORECASE)
 _CRAWLER = re.compile(r"(?!max-|unavailable_after)([\w-]+):", re.IGNORECASE)
 _ATTRIBUTE = re.compile(r"(.*?)(?:@([\w:-]+))?", re.DOTALL)
@@ -33,7 +25,10 @@ _BLOCKS = "p, div, br, li, td, th, dt, dd, h1, h2, h3, h4, h5, h6"
 
 
 class Page(msgspec.Struct, array_like=True):
-    """What a URL holds. `kind` "index": a sitemap of sitemaps. `validators`: the headers that ask for changes."""
+    """What a URL holds. `kind` "index": a sitemap of sitemaps. `validators`: the headers that ask for changes.
+
+    `login`: the page has a password field. `temporary`: the redirect is not a permanent one.
+    """
 
     kind: Literal["html", "redirect", "sitemap", "index"]
     links: list[str] = []
@@ -42,12 +37,12 @@ class Page(msgspec.Struct, array_like=True):
     noindex: bool = False
     nofollow: bool = False
     validators: dict[str, str] = {}
+    login: bool = False
+    temporary: bool = False
 
 
 def read_html(url: str, body: bytes, charset: str | None, selectors: Selectors) -> Page:
-    from selectolax.lexbor import LexborHTMLParser
-
-    tree = LexborHTMLParser(_html(body, charset))
+    tree = parse_html(body, charset)
     page, base, canonical = Page("html", fields={"title": None}), None, ""
     links = [node.attrs.get("href") or "" for node in tree.tags("a")]
     for node in tree.css("title, link, meta, base, area, frame, iframe"):
@@ -69,22 +64,10 @@ def read_html(url: str, body: bytes, charset: str | None, selectors: Selectors) 
             links.append(target)
     base = base or url
     page.links = absolute(links, base)
+    page.login = tree.css_first('input[type="password" i]') is not None
     page.canonical = normal(canonical, base) if canonical else None
     page.fields |= {name: _field(tree, selector, base) for name, selector in selectors.items()}
     return page
-
-
-def _html(body: bytes, charset: str | None) -> str:
-    """The text. A UTF-8 page with a few damaged bytes is still read as UTF-8."""
-    if charset is None and (named := _CHARSET.search(body, 0, 1024)):
-        charset = named[1].decode()
-    charset = (charset or "utf-8").lower()
-    if charset == "utf-8":
-        text = body.decode("utf-8-sig", "replace")
-        damaged = text.count("\ufffd")
-        if not damaged or 2 * damaged < len(text) - len(text.encode("ascii", "ignore")):
-            return text
-    return decoded(body, _SUPERSETS.get(charset, charset))
 
 
 def rules_for(agent: str, headers: Iterable[str]) -> str:
@@ -107,7 +90,7 @@ def restrict(page: Page, rules: str) -> None:
 
 def read_sitemap(url: str, body: bytes) -> Page | None:
     """None: the body is not a sitemap. Raises Unreadable if it is a damaged one."""
-    if url.endswith((".txt", ".txt.gz")) and re.match(rb"\W*https?://", body):
+    if url.partition("?")[0].endswith((".txt", ".txt.gz")) and re.match(rb"\W*https?://", body):
         return Page("sitemap", absolute(decoded(body, None).splitlines(), url))
     if not re.search(rb"<(\w+:)?(urlset|sitemapindex)\b", body[:4096]):
         return None

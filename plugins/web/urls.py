@@ -15,6 +15,11 @@ LONGEST = 2048
 _TRACKING = ("utm_", "gclid=", "fbclid=")
 _PLAIN = re.compile(r"/?[\w~-][\w.~-]*+(?:/[\w~-][\w.~-]*+)*+/?", re.ASCII).fullmatch
 """A path that has only one spelling. Most links are such paths, and parsing them would take most of a crawl's time."""
+_LOGIN = re.compile(
+    r"https?://(?:accounts?|auth|login|signin|sso)\.[^/]*/"
+    r"|[^?]*/(?:(?:wp-)?log-?[io]n|sign[-_]?in|sso|authorize|sessions?/new)(?:\.\w+)?/?(?:[?;]|$)",
+    re.IGNORECASE,
+)
 
 
 @functools.lru_cache(maxsize=1 << 14)
@@ -56,6 +61,11 @@ def origin_of(url: str) -> str:
 def site_of(url: str) -> str:
     """Host and port of a normal URL. With and without www it is the same site."""
     return url.split("/", 3)[2].removeprefix("www.")
+
+
+def leads_to_login(url: str, target: str) -> bool:
+    """Whether a redirect leads from an ordinary URL to one that looks like a login page."""
+    return _LOGIN.match(target) is not None and _LOGIN.match(url) is None
 
 
 def check_address(field: str, url: str) -> None:

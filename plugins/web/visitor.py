@@ -36,6 +36,8 @@ SHORT_WAIT = 30.0
 WAITS = 5
 """The most short waits for one page."""
 REFUSED = "the server refuses it"
+GONE = "no such page"
+_SITEMAP_SUFFIXES = (".xml", ".txt", ".gz")
 
 Outcome = Page | Dropped | CollectError
 
@@ -125,11 +127,12 @@ class Visitor:
                     target = quote(
                         response.headers.get("Location", ""), punctuation, errors="surrogateescape"
                     )
-                    return Page("redirect", absolute([mask_text(target, self._echoes.bound)], url))
+                    links = absolute([mask_text(target, self._echoes.bound)], url)
+                    return Page("redirect", links, temporary=response.status not in (301, 308))
                 self._check(request, response.status, response.headers)
-                if response.status >= 300:
+                if response.status not in (200, 203):  # a challenge for bots may come with 202
                     return Dropped(
-                        "no such page" if response.status in (404, 410) else REFUSED,
+                        GONE if response.status in (404, 410) else REFUSED,
                         example=f"{response.status} {url}",
                     )
                 page = await self._read(url, request, response, start=start)
@@ -139,7 +142,8 @@ class Visitor:
         self, url: str, request: Request, response: "aiohttp.ClientResponse", *, start: bool
     ) -> Page | None:
         kind = response.headers.get("Content-Type", "text/html").lower()
-        if not ("html" in kind or (start and ("xml" in kind or url.endswith((".xml", ".txt", ".gz"))))):
+        listing = "xml" in kind or "gzip" in kind or url.partition("?")[0].endswith(_SITEMAP_SUFFIXES)
+        if not ("html" in kind or (start and listing)):
             return None
         body = await read_body(response, limit_size(request, self._context))
         body = await self._echoes.mask_data(body, self._echoes.bound)

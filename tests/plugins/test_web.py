@@ -33,6 +33,8 @@ class Site:
         self.pages: dict[str, Any] = {}
         self.batches: list[Batch] = []
         self.unchanged: list[str] = []
+        self.notes: dict[str, Any] = {}
+        """The notes of the last published run."""
         api.handler = self._answer
 
     async def _answer(self, request: web.Request) -> web.Response:
@@ -50,15 +52,23 @@ class Site:
         source, self.batches = kind(), []
         context = plugin_context(decode(kind.Options, options), http=self.api.pool.session)
         await source.initialize(msgspec.structs.replace(context, cache=self.cache))
-        request = CollectRequest(task="t", run="r", since=since and Since("", since))
+        request = CollectRequest(
+            task="t", run=f"r{len(self.api.asked)}", since=since and Since("", since), notes=self.notes
+        )
         for plan in await source.plan(request):
             async for batch in source.collect(CollectContext(request=request, shard=plan, resume=resume)):
                 self.batches.append(batch)
+        self._planned = getattr(source, "notes", {})
         return [record for batch in self.batches for record in batch.records]
 
     async def crawl(self, start: str = "/", **options: Any) -> list[str]:
         records = await self.read(CrawlCollector, urls=[self.api.url(start)], **options)
         return [record["url"].removeprefix(self.api.url("")) for record in records]
+
+    async def crawl_and_publish(self, **options: Any) -> list[str]:
+        paths = await self.crawl(**options)
+        self.notes = self._planned
+        return paths
 
     @property
     def asked(self) -> list[str]:

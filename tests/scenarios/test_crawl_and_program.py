@@ -65,3 +65,38 @@ async def test_both_continue_after_a_kill(tmp_path: Path) -> None:
                     count,
                 )
         assert [request.path for request in site.asked].count("/0") == 1
+
+
+async def test_a_crawl_that_is_locked_out_keeps_the_result_until_the_user_accepts_the_loss(
+    tmp_path: Path,
+) -> None:
+    mesh, refused = Mesh(tmp_path, ["a"]), {"/3"}
+    (node,) = mesh.nodes
+    with mesh.config.open("a") as config:
+        config.write('[network]\nallow = ["127.0.0.1"]\n')
+
+    async def page(request: web.Request) -> web.Response:
+        text = "".join(f'<a href="/{number}">' for number in range(4))
+        return web.Response(
+            status=403 if request.path in refused else 200, text=text, content_type="text/html"
+        )
+
+    async def crawl_again() -> tuple[str, int]:
+        async with node.client() as client:
+            await client.control("crawl", "run")
+        task = await finished(node, "crawl")
+        return task.state, len((mesh.root / "out.jsonl").read_bytes().splitlines())
+
+    async with serving() as site, mesh:
+        site.handler = page
+        source = {"plugin": "crawl", "urls": [site.url("/0")], "robots": False}
+        await submit(
+            node, {"name": "crawl", "source": source, "sink": {"plugin": "jsonl", "path": "out.jsonl"}}
+        )
+        await finished(node, "crawl")
+        assert await crawl_again() == ("partial", 3)
+        refused.add("/2")
+        assert await crawl_again() == await crawl_again() == ("failed", 3)
+        async with node.client() as client:
+            await client.request("DELETE", "/v1/tasks/crawl/state", dict)
+        assert await crawl_again() == ("partial", 2)

@@ -190,7 +190,7 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int) -> Job
         high=shard.high,
         least=run.least if run.solo else 0,
         notes=merge.notes(work.facts, run.generation, work.desired.cursor_revision)
-        if _plans_more(run, shard)
+        if shard is run.step and run.phase == "plan"
         else {},
     )
 
@@ -208,11 +208,6 @@ def _with_rate_key(effective: Effective, key: str | None, rate: float | None) ->
     if key == spec.limits.rate_key and (key is None or rate == spec.limits.rate):
         return effective.raw
     return json.encode(structs.replace(spec, limits=structs.replace(spec.limits, rate_key=key, rate=rate)))
-
-
-def _plans_more(run: LiveRun, shard: LiveShard) -> bool:
-    """Whether the job plans a run that adds to what earlier runs have collected."""
-    return shard is run.step and run.phase == "plan" and run.effective.spec.mode != "full"
 
 
 def _range(section: RangeSpec) -> Range:

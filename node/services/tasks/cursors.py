@@ -9,7 +9,7 @@ from node.core.task_view import TaskReader
 from node.problems import refuse
 from node.schema import TERMINAL
 from plugins import ordering
-from plugins.registry import Registry
+from plugins.registry import Registry, modes_of
 
 MAX_BYTES = 256 << 10
 
@@ -18,7 +18,10 @@ def state_change(reader: TaskReader, details: dict[str, Any], registry: Registry
     """The arguments of the wish that sets the cursor. Without one the task starts over. Raises Refused 409."""
     spec = reader.effective.current
     source = registry.find("collector", spec.source["plugin"])
-    if spec.mode == "full" or not getattr(source, "replays", True):
+    compares = (
+        source is not None and hasattr(source, "notes") and modes_of("collector", source) == {"full"}
+    )  # as a crawl does
+    if (spec.mode == "full" and not compares) or not getattr(source, "replays", True):
         why = 'its mode is "full"' if spec.mode == "full" else "its source gives each record only once"
         raise refuse(409, "no-state", f"the task has no state that you can change: {why}")
     if reader.work.run is not None or any(

@@ -1,0 +1,123 @@
+"""Decides whether a crawl has lost pages that the last published crawl could read.
+
+One crawl alone cannot tell an outage from the normal state of a site: most sites have a dead link, a page behind a
+login, and a folder that robots.txt forbids. So each crawl is compared with the last one that was published. A page that
+answers 404 or 410, or that nothing links to any more, was removed from the site. A page that is still there but can no
+longer be read is lost, and the crawl must not replace the result that has it.
+"""
+
+from collections import defaultdict
+from collections.abc import Mapping
+
+import msgspec
+
+from plugins.http.session import MAX_REDIRECTS
+from plugins.web.frontier import RECORDED, Result
+
+Results = Mapping[str, Result]
+"""URL -> what a crawl found there."""
+
+
+class Losses(msgspec.Struct):
+    """What a crawl lacks.
+
+    `reasons`: URL -> why it is lost. `missing`: earlier pages that have no record now, and did not answer 404 or 410.
+    `count`: the lost pages, including those that only a lost page links to. `halved`: less than half as many pages as
+    before were read.
+    """
+
+    reasons: dict[str, str]
+    missing: list[str]
+    count: int = 0
+    halved: bool = False
+
+
+def _resolve_url(results: Results, url: str) -> Result | None:
+    """The result of the URL to which redirects and canonical links lead. None: it was not visited."""
+    result = results.get(url)
+    for _ in range(4 * MAX_REDIRECTS):
+        if result is None or result.kind not in ("moved", "redirect", "duplicate"):
+            break
+        result = results.get(result.detail)
+    return result
+
+
+def _resolve_kind(results: Results, url: str) -> str | None:
+    result = _resolve_url(results, url)
+    return None if result is None else result.kind
+
+
+def was_read(results: Results, url: str) -> bool:
+    """Whether the URL led to a record or to a sitemap."""
+    return _resolve_kind(results, url) in (*RECORDED, "sitemap")
+
+
+def list_failures(now: Results) -> Losses:
+    """The losses of a crawl that cannot be compared with the last one: every URL that failed may be lost."""
+    reasons = {
+        url: result.detail
+        for url, result in now.items()
+        if result.kind == "failed" or (result.kind == "gone" and result.sitemap)
+    }
+    return Losses(reasons, [], len(reasons))
+
+
+def compare_crawls(before: Results, now: Results) -> Losses:
+    pages = [url for url, old in before.items() if old.kind in RECORDED and _resolve_kind(now, url) != "gone"]
+    missing = [url for url in pages if url not in now or now[url].kind not in RECORDED]
+    reasons = {url: reason for url in before if (reason := _explain_loss(before, now, url))}
+    reasons |= _find_replaced_pages(before, now)
+    read = sum(result.kind in RECORDED for result in now.values())
+    count = max(len(reasons), len(pages) - read) if reasons else 0
+    if missing and (broken := _find_broken_sitemaps(before, now)):
+        reasons, count = broken | reasons, max(count, len(missing))
+    return Losses(reasons, missing, count, halved=2 * read < len(pages))
+
+
+def _explain_loss(before: Results, now: Results, url: str) -> str:
+    """Why the page to which this URL led is lost; "" if it is not."""
+    old, new = _resolve_url(before, url), _resolve_url(now, url)
+    if old is None or old.kind not in RECORDED or url not in now:
+        return ""
+    if new is not None and new.kind == "failed":
+        return new.detail
+    if new is not None and new.kind == "login" and old.kind != "login":
+        return "it now asks for a password"
+    if new is not None and (new.kind == "gone" or new.detail == old.detail):
+        return ""
+    if now[url].kind == "redirect" and before[url].kind in RECORDED:
+        return f"it now redirects temporarily to {now[url].detail.partition('?')[0]}"
+    return ""
+
+
+def _find_replaced_pages(before: Results, now: Results) -> dict[str, str]:
+    """Pages that were different and now have the same new content, such as a captcha or a maintenance notice."""
+    known = {result.detail for result in before.values() if result.kind in RECORDED}
+    changed = defaultdict(list)
+    for url, result in now.items():
+        if (
+            result.kind in RECORDED
+            and result.detail not in known
+            and url in before
+            and before[url].kind in RECORDED
+        ):
+            changed[result.detail].append(url)
+    return {
+        url: f"it is one of {len(urls)} pages that now have the same title and fields"
+        for urls in changed.values()
+        if len({before[url].detail for url in urls}) > 1
+        for url in urls
+    }
+
+
+def _find_broken_sitemaps(before: Results, now: Results) -> dict[str, str]:
+    """The sitemaps that cannot be read, except those that could not be read in the last crawl either."""
+    return {
+        url: result.detail if result.kind in ("gone", "failed") else "it does not lead to a sitemap"
+        for url, result in now.items()
+        if (_is_sitemap(before, url) if url in before else result.sitemap) and not _is_sitemap(now, url)
+    }
+
+
+def _is_sitemap(results: Results, url: str) -> bool:
+    return _resolve_kind(results, url) == "sitemap"
