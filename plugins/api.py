@@ -131,6 +131,20 @@ class RecordError(CollectError):
         self.reason = reason
 
 
+class RecordsRefused(CollectError):
+    """A commit found that the destination refuses some records, for example because they break a constraint.
+
+    Nothing was stored. The sink has dropped these records and kept the others. The pipeline turns them into dead
+    letters, then repeats the commit. Only a sink with `refuses_at_commit` may raise it.
+    """
+
+    code = "record"
+
+    def __init__(self, errors: Sequence[RecordError]) -> None:
+        super().__init__(errors[0].reason, code=errors[0].code)
+        self.errors = errors
+
+
 class PositionMoved(CollectError):
     """The sink is not at the position that the commit expected. Nothing was stored. `position`: the sink's position."""
 
@@ -170,7 +184,8 @@ class Batch(msgspec.Struct):
     records that the collector could not read. `dropped`: records that it left out. `high`: the highest value of the
     incremental field, in the form of `plugins.ordering`, if the records have it in another form. `fields`: field
     name -> type, as in `Stream`, for fields whose JSON values do not show it, such as times. Sinks use it to choose the
-    types of columns.
+    types of columns. A batch with `fields`, without records and with `end == start` announces an empty stream; a type
+    may then be "" for unknown.
     """
 
     stream: str
@@ -268,6 +283,7 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
     complete run then replaces the published result. `key`: the fields that identify a record; empty: none.
     `mode`: upsert, append or replace. `fields`: the desired columns in order; empty: take them from the records.
     `resume`: the position that the shard has last reported. A sink that cannot store positions returns it from `open`.
+    `replaces`: when the run is published, it will replace the earlier runs.
     """
 
     task: str
@@ -280,6 +296,7 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
     mode: str = "append"
     fields: Sequence[str] = ()
     resume: Position = None
+    replaces: bool = False
 
 
 class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -551,6 +568,8 @@ class Sink(Protocol):
                       `open` returned. Record counts then stay exact when another node takes over the shard
         high          a JSON value or None. The node sets it before `commit`, the sink stores it with the position,
                       and `open` restores it. The cursor of an incremental task then stays exact after a takeover
+        refuses_at_commit
+                      bool: `commit` may raise RecordsRefused. The node then keeps the records until they are committed
         check(batch)  async; raises the same RecordError as `write` but stores nothing. After a takeover the node uses
                       it to report the records that were refused before
         erase(which)  async, without `open`; deletes the stored records that a `plugins.erasure.Erasure` names, and

@@ -22,7 +22,7 @@ from node.execution.loop import Control, StopReason
 from node.execution.pipeline import finish
 from node.execution.plugins import JobPlugins, PluginHost
 from node.spec.shape import Shape
-from plugins.api import Batch, PositionMoved, RecordError, Sink
+from plugins.api import Batch, PositionMoved, RecordError, RecordsRefused, Sink
 
 _EMPTY = Batch("", [], None, None)
 
@@ -148,7 +148,7 @@ class BundleRun:
                 self.control.shielded = True
                 await sink.commit(None, batch.end)
                 self._committed = batch
-        except (RecordError, PositionMoved):
+        except (RecordError, RecordsRefused, PositionMoved):
             return False
         finally:
             self.control.shielded = True

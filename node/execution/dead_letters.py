@@ -10,7 +10,7 @@ previous commit's position, the step and the record, plus a count of that record
 
 import hashlib
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Any
 
@@ -136,6 +136,13 @@ class RejectStep:
         self._letters.add(self._batch, place, code=error.code, reason=error.reason, record=records.pop(at))
         self._batch = msgspec.structs.replace(self._batch, records=records)
         return self._batch
+
+    def reject_own(self, errors: Mapping[int, RecordError]) -> int:
+        """Reject the records of this batch that have an error, by their `id`. Returns how many there were."""
+        own = [errors[id(record)] for record in self._batch.records if id(record) in errors]
+        for error in own:
+            self.without(error)
+        return len(own)
 
 
 def _find(records: Sequence[Record], wanted: Record) -> int | None:

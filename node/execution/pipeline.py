@@ -21,9 +21,9 @@ source, `tick` commits in the background.
 import asyncio
 import math
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 
-from node.core.protocol.jobs import Report
+from node.core.protocol.jobs import DeadLetter, Report
 from node.execution.dead_letters import DeadLetters
 from node.execution.loop import Control, StopReason
 from node.execution.plugins import Cadence, JobPlugins, PluginHost
@@ -286,9 +286,18 @@ class Pipeline:
         """Commit everything written so far. `last`: the job's last report follows, so send no progress report."""
         to = self._read_to
         self._dirty, self._bytes = False, 0
-        stored = not self.progress.letters.open or await self._store_letters()
-        self._step = ""
-        await self._sinks.commit(to, self.progress.open_high)
+        stored, known = True, 0
+
+        async def store_new_letters(unwritten: int) -> None:
+            nonlocal stored, known
+            self.progress.passed(written=-unwritten, skipped=0)
+            if letters := self.progress.open_letters()[known:]:
+                stored = stored and await self._store_letters(letters)
+                known += len(letters)
+            self._step = ""
+
+        await store_new_letters(0)
+        await self._sinks.commit(to, self.progress.open_high, store_new_letters)
         acknowledge = getattr(self._collector, "acknowledge", None)
         if acknowledge is not None:
             await acknowledge(to)
@@ -297,9 +306,9 @@ class Pipeline:
         if not last:
             self.progress.report(now)
 
-    async def _store_letters(self) -> bool:
+    async def _store_letters(self, letters: Sequence[DeadLetter]) -> bool:
         self._step = "dead letters"
-        stored = await self._plugins.store_letters(self.progress.open_letters())
+        stored = await self._plugins.store_letters(letters)
         if self._control.stop_reason is StopReason.STOP:  # the lease may have ended during the wait
             raise asyncio.CancelledError
         return stored

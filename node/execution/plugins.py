@@ -259,9 +259,12 @@ class JobPlugins:
             shards=shards,
             records=records,
             complete=job.complete,
-            replaces=job.replaces and self.spec.sink[index].get("mode") != "append",
+            replaces=self._replaces(index),
             token=job.token,
         )
+
+    def _replaces(self, index: int) -> bool:
+        return self.job.replaces and self.spec.sink[index].get("mode") != "append"
 
     def sink_context(self, index: int, *, shard: str | None = None) -> SinkContext:
         job, chosen = self.job, self.spec.sink[index]
@@ -275,6 +278,7 @@ class JobPlugins:
             key=chosen.get("key", ()),
             mode=chosen.get("mode") or "append",
             resume=job.resume,
+            replaces=self._replaces(index),
         )
 
     def batch_limits(self) -> tuple[int, int]:

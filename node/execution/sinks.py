@@ -21,7 +21,7 @@ import msgspec
 
 from node.execution.dead_letters import DeadLetters, RejectStep
 from node.execution.plugins import JobPlugins
-from plugins.api import Batch, Position, RecordError, Sink
+from plugins.api import Batch, Permanent, Position, RecordError, RecordsRefused, Sink
 
 
 class ShardSink:
@@ -33,7 +33,16 @@ class ShardSink:
     joins exactly at its position. None: do not collect more.
     """
 
-    __slots__ = ("earlier_rejects", "fed", "finished", "ordinal", "plugin", "position", "step")
+    __slots__ = (
+        "_uncommitted",
+        "earlier_rejects",
+        "fed",
+        "finished",
+        "ordinal",
+        "plugin",
+        "position",
+        "step",
+    )
 
     def __init__(self, plugin: Sink, step: str, ordinal: int, earlier_rejects: DeadLetters) -> None:
         self.plugin = plugin
@@ -43,10 +52,30 @@ class ShardSink:
         self.position: Position = None
         self.fed = False
         self.finished = False
+        self._uncommitted: list[RejectStep] = []
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
         """Write the batch without the records that the sink rejects. Returns how many records it took."""
-        return await self._give(self.plugin.write, batch, letters)
+        taken, rejects = await self._give(self.plugin.write, batch, letters)
+        if getattr(self.plugin, "refuses_at_commit", False):
+            self._uncommitted.append(rejects or RejectStep(letters, batch, self.step, self.ordinal))
+        return taken
+
+    async def commit(self, to: Position) -> int:
+        """Commit, unless the sink refuses records. These become dead letters; returns how many there are."""
+        try:
+            if not same(self.position, to):
+                await self.plugin.commit(self.position, to)
+        except RecordsRefused as refused:
+            errors = {id(error.record): error for error in refused.errors}
+            count = sum(batch.reject_own(errors) for batch in self._uncommitted)
+            if count != len(refused.errors):
+                raise Permanent(
+                    f"faulty plugin: it rejected a record that it did not receive ({refused})", code="plugin"
+                ) from refused
+            return count
+        self.position, self._uncommitted = to, []
+        return 0
 
     async def check_earlier(self, batch: Batch) -> None:
         """Collect the records that the sink rejects in a batch before its position, without writing."""
@@ -62,7 +91,7 @@ class ShardSink:
 
     async def _give(
         self, take: Callable[[Batch], Awaitable[None]], batch: Batch, letters: DeadLetters
-    ) -> int:
+    ) -> tuple[int, RejectStep | None]:
         rejects: RejectStep | None = None
         while True:
             try:
@@ -71,7 +100,7 @@ class ShardSink:
                 rejects = rejects or RejectStep(letters, batch, self.step, self.ordinal)
                 batch = rejects.without(error)
             else:
-                return len(batch.records)
+                return len(batch.records), rejects
 
 
 class ShardSinks:
@@ -166,15 +195,23 @@ class ShardSinks:
                 await sink.check_earlier(batch)
         return taken
 
-    async def commit(self, to: Position, high: Any) -> None:
-        """Commit in the order of the spec. `high`: stored by sinks that support it. Raises PositionMoved."""
+    async def commit(self, to: Position, high: Any, on_refused: Callable[[int], Awaitable[None]]) -> None:
+        """Commit in the order of the spec. Raises PositionMoved.
+
+        Args:
+            to: The new position.
+            high: Stored by sinks that support it.
+            on_refused: Called when a sink has refused records, before its commit is repeated without them. It gets the
+                number of records that no longer count as written.
+
+        """
         for sink in self._all:
-            if sink.fed and not same(sink.position, to):
+            if sink.fed:
                 self.step = sink.step
                 if hasattr(sink.plugin, "high"):
                     sink.plugin.high = high
-                await sink.plugin.commit(sink.position, to)
-                sink.position = to
+                while refused := await sink.commit(to):
+                    await on_refused(refused if sink is self._all[-1] else 0)
 
     async def close(self) -> list[Exception]:
         """Shut down all sinks. Returns their errors; nothing committed depends on them."""

@@ -16,7 +16,9 @@ page by page, and `choice` leaves out the rows that a range or a cursor does not
 cursor cannot tell apart. `binlog` reads the log of changes.
 
 Writing. `columns` creates tables and changes them as records need it, with the types that `kinds` chooses. `writer`
-writes the records of a shard, `state` the positions of the shards, and `publish` publishes the rows of a finished run.
+writes the records of a shard, `state` the positions of the shards, and `publish` publishes the rows of a finished run,
+which `transfer` moves into the user's tables. `ownership` knows which tables and columns are the task's own, and
+`constraints` respects the rules of the user's tables.
 
 The sink keeps its positions in the same database as the user's tables. So a commit is one transaction, and each record
 is stored exactly once.

@@ -2,19 +2,23 @@
 
 # ruff: noqa: S608 -- identifiers are quoted
 
+import contextlib
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from itertools import chain
 from typing import Any
 
-from plugins.api import CollectError, Permanent, Record
+from plugins.api import CollectError, Permanent, Record, Retryable
 from plugins.sql import kinds
-from plugins.sql.database import Column, Database, Table
+from plugins.sql.database import KIND, Column, Database, ForeignKey, Table, WriteRules
+from plugins.sql.state import SHARD
 
 Values = Mapping[str, Sequence[Any]]
 """Field -> its values, one per record."""
 Kinds = Mapping[str, str]
 
+BATCH = "_collect_batch"
+"""The column of a staging table that has the same random number in all rows of one INSERT."""
 NAME = 190
 """Characters of a column that holds a name."""
 TRIES = 5
@@ -39,6 +43,7 @@ class Fitter:
         self.schema = schema
         self._types = types
         self._known: dict[str, Table] = {}
+        self._rules: dict[str, WriteRules] = {}
 
     def place(self, name: str) -> str:
         """The quoted name of a table."""
@@ -55,54 +60,110 @@ class Fitter:
         """The table was dropped."""
         self._known.pop(name, None)
 
-    async def fit(
-        self, name: str, values: Values, hints: Kinds, key: Sequence[str] = (), *, check: bool = False
-    ) -> Table:
-        """The table, after it was changed to hold the values.
+    async def read_rules(self, name: str) -> WriteRules:
+        """Read the rules of a table. A table that does not exist has none."""
+        if name not in self._rules and await self.table(name) is not None:
+            self._rules[name] = await self._db.read_rules(self.schema, name)
+        return self._rules.get(name, WriteRules())
 
-        `hints`: kinds that the source names. `key`: an upsert needs a unique index on these fields. `check`: look at
-        each value, because the database refused one.
+    async def find_foreign_keys(self, name: str, *, incoming: bool) -> list[ForeignKey]:
+        """Find the foreign keys of a table, or with `incoming` those that refer to it."""
+        pairs: dict[tuple[Any, ...], list[tuple[str, str]]] = {}
+        for key, schema, other, *pair in await self._db.read_foreign_keys(
+            self.schema, name, incoming=incoming
+        ):
+            place = self._db.quoted(schema, other) if schema else self.place(other)
+            pairs.setdefault((key, place), []).append((pair[0], pair[1]))
+        keys = []
+        for (_, other), parts in pairs.items():
+            child, parent = (other, self.place(name)) if incoming else (self.place(name), other)
+            columns, referenced = zip(*parts, strict=True)
+            keys.append(ForeignKey(child, columns, parent, referenced))
+        return keys
+
+    async def fit(
+        self, name: str, values: Values, hints: Kinds, key: Sequence[str] = (), *, fixed: Container[str] = ()
+    ) -> Table:
+        """Return the table, after it was changed to hold the values.
+
+        Args:
+            name: The table.
+            values: The values of each field.
+            hints: The kinds that the source names.
+            key: An upsert needs a unique index on these fields.
+            fixed: Columns that keep their type, as `Database.folded` spells them.
+
         """
-        self._check_names(name, [*values])
+        self.check_names(name, values)
 
         def changes(table: Table | None) -> list[str]:
             known = {} if table is None else by_name(self._db, table)
-            fields = {field: known.get(self._db.folded(field)) for field in values}
             new = {
                 field: self._wanted(field, values[field], hints)
-                for field, column in fields.items()
-                if not column
+                for field in values
+                if self._db.folded(field) not in known
             }
             if table is None:
                 return [self._creation(name, new, key)]
-            widened = [
-                self._db.widened(self.place(name), column, kinds.wider(column, values[field]))
-                for field, column in fields.items()
-                if column is not None and not kinds.takes(column, values[field], check=check)
-            ]
             added = [self._addition(name, field, kind) for field, kind in new.items() if kind is not None]
-            return added + widened + (self._index(name, table, values, key) if key else [])
+            widened = self._widenings(name, table, values, fixed, check=False)
+            return added + widened + (self._index(name, table, key) if key else [])
 
         return await self._changed(name, changes)
 
-    async def extend(self, name: str, other: Table, without: str) -> Table:
-        """The table, after it was changed to hold the rows of `other`, except for the column `without`."""
-        columns = {field: column for field, column in other.columns.items() if field != without}
+    async def widen(self, name: str, values: Values, fixed: Container[str]) -> bool:
+        """Widen columns for values that the database has refused. Returns whether the table has changed."""
+
+        def changes(table: Table | None) -> list[str]:
+            return [] if table is None else self._widenings(name, table, values, fixed, check=True)
+
+        before = self._known.pop(name, None)
+        with contextlib.suppress(
+            Permanent
+        ):  # no type fits, or a view depends on the column: the values stay refused
+            await self._changed(name, changes)
+        return _list_kinds(await self.table(name)) != _list_kinds(before)
+
+    async def extend(self, name: str, columns: Sequence[Column], fixed: Container[str]) -> Table:
+        """Return the table, after it was changed to hold the values of these columns. `fixed`: see `fit`."""
 
         def changes(table: Table | None) -> list[str]:
             if table is None:
-                return [self._creation(name, {field: column.kind for field, column in columns.items()}, ())]
-            found = by_name(self._db, table)
+                return [self._creation(name, {column.name: column.kind for column in columns}, ())]
+            existing = by_name(self._db, table)
             statements = []
-            for field, column in columns.items():
-                known = found.get(self._db.folded(field))
-                if known is None:
-                    statements.append(self._addition(name, field, column.kind))
-                elif (kind := kinds.joined([known.kind, column.kind])) != known.kind:
+            for column in columns:
+                field = self._db.folded(column.name)
+                if (known := existing.get(field)) is None:
+                    statements.append(self._addition(name, column.name, column.kind))
+                elif field not in fixed and (kind := kinds.joined([known.kind, column.kind])) != known.kind:
                     statements.append(self._db.widened(self.place(name), known, kind or ""))
             return statements
 
         return await self._changed(name, changes)
+
+    async def copy_definition(self, name: str, staging: str) -> None:
+        """Create a staging table that enforces the constraints of a table, if the database can copy it.
+
+        Otherwise `fit` creates a plain one, and a row that breaks a constraint fails the publish.
+        """
+        if await self.table(staging) is None:
+            with contextlib.suppress(Permanent):  # also if another shard was faster
+                await self._db.copy_definition(self.schema, name, staging)
+        if await self.table(staging) is not None:
+            await self.extend(staging, [Column(name=SHARD, quoted="", select="", kind="text")], {SHARD})
+
+    async def add_batch_column(self, staging: str) -> None:
+        """Add the column `BATCH` with an index, so that the rows of one INSERT can be found quickly."""
+
+        def changes(table: Table | None) -> list[str]:
+            assert table is not None
+            if BATCH not in table.columns:
+                return [self._addition(staging, BATCH, "integer")]
+            index = f"CREATE INDEX {self._db.quoted(f'{staging}_batch')} ON {self.place(staging)} ({BATCH})"
+            return [] if any(known.columns == (BATCH,) for known in table.indexes) else [index]
+
+        await self._changed(staging, changes)
 
     async def keys(self, name: str, of: str, key: Sequence[str], extra: str) -> Table:
         """A table with the key of another and one more column of text."""
@@ -129,8 +190,8 @@ class Fitter:
             try:
                 for statement in statements:
                     await self._db.define(statement)
-            except CollectError:
-                if last:
+            except CollectError as error:
+                if last or (isinstance(error, Retryable) and error.code != "conflict"):
                     raise
         raise Permanent(f"table {name}: cannot be made to hold the records", code="column")
 
@@ -138,7 +199,7 @@ class Fitter:
         """The kind of a new column. None: all values are null, and nothing else indicates its kind."""
         if field in self._types or not self._db.typed:
             return self._types.get(field, "")
-        if field in hints and kinds.takes(
+        if KIND.fullmatch(hints.get(field, "")) and kinds.takes(
             Column(name="", quoted="", select="", kind=hints[field]), values, check=True
         ):
             return hints[field]
@@ -155,16 +216,20 @@ class Fitter:
         parts += [f"PRIMARY KEY ({self._listed(key)})"] if key else []
         return f"CREATE TABLE IF NOT EXISTS {self.place(name)} ({', '.join(parts)}){self._db.table_options}"
 
-    def _index(self, name: str, table: Table, values: Values, key: Sequence[str]) -> list[str]:
+    def _widenings(
+        self, name: str, table: Table, values: Values, fixed: Container[str], *, check: bool
+    ) -> list[str]:
+        known = {field: column for field, column in by_name(self._db, table).items() if field not in fixed}
+        return [
+            self._db.widened(self.place(name), column, kinds.wider(column, values[field]))
+            for field in values
+            if (column := known.get(self._db.folded(field)))
+            and not kinds.takes(column, values[field], check=check)
+        ]
+
+    def _index(self, name: str, table: Table, key: Sequence[str]) -> list[str]:
         """The statement that creates the unique index of an upsert, if it is missing."""
         unique = [index for index in table.indexes if index.unique]
-        others = [index for index in unique if {*index.columns} != {*key} and {*index.columns} <= {*values}]
-        if others and self._db.any_conflict:
-            raise Permanent(
-                f"table {name}: an upsert by {', '.join(key)} could change the wrong row, because "
-                f"{', '.join(others[0].columns)} is unique too; drop that index, or use another table",
-                code="key",
-            )
         if table.key == tuple(key) or any({*index.columns} == {*key} for index in unique):
             return []
         mark = hashlib.blake2b("\0".join([name, *key]).encode(), digest_size=6).hexdigest()
@@ -181,7 +246,7 @@ class Fitter:
     def _listed(self, names: Sequence[str]) -> str:
         return ", ".join(map(self._db.quoted, names))
 
-    def _check_names(self, table: str, fields: Sequence[str]) -> None:
+    def check_names(self, table: str, fields: Collection[str]) -> None:
         """Raises Permanent if the database cannot tell two fields apart, or would truncate a name."""
         if len(set(map(self._db.folded, fields))) < len(fields):
             raise Permanent(
@@ -196,6 +261,10 @@ class Fitter:
                     "rename the field",
                     code="column",
                 )
+
+
+def _list_kinds(table: Table | None) -> list[str]:
+    return [] if table is None else [column.kind for column in table.columns.values()]
 
 
 def by_name(db: Database, table: Table) -> dict[str, Column]:

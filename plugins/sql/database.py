@@ -6,15 +6,22 @@ the statement holds: quoted names and queries of users may contain `?`, `%` and 
 
 import abc
 import contextlib
+import re
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple, Self
 
 import msgspec
 
-from plugins.api import CollectError, Record
+from plugins.api import CollectError, Permanent, Record
 
 VALUE = "\0"
 """The place of a value in a statement. No database allows this character in a statement."""
+
+KINDS = (
+    "boolean", "integer", "decimal", "number", "text", "date", "time", "datetime", "timestamp", "binary", "json"
+)  # fmt: skip
+KIND = re.compile(rf"({'|'.join(KINDS)})(\( *[0-9]{{1,4}} *(, *[0-9]{{1,4}} *)?\))?")
+"""All that may name the type of a column: a kind, and digits in brackets."""
 
 Row = Sequence[Any]
 
@@ -26,7 +33,7 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
     boolean, integer, decimal(10,2), number, text, date, time, datetime (without a time zone), timestamp (with one),
     json or binary; "" if each value has a type of its own, as in SQLite. `type`: its type in the words of the
     database. `long`: values may be large. `nullable`: it may hold nulls. `json`: turns a value of the driver into a
-    JSON value; None: it is one already.
+    JSON value; None: it is one already. `is_array`: an array of PostgreSQL, whose kind is json.
     """
 
     name: str
@@ -37,6 +44,7 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
     long: bool = False
     room: int | None = None
     nullable: bool = True
+    is_array: bool = False
     json: Callable[[Any], Any] | None = None
 
 
@@ -56,6 +64,39 @@ class Table(msgspec.Struct, frozen=True, kw_only=True):
     columns: Mapping[str, Column]
     key: tuple[str, ...] = ()
     indexes: Sequence[Index] = ()
+
+
+class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
+    """What a writer must know about a table besides its columns. The sets hold names of columns.
+
+    `not_null`: NULL is refused. `defaulted`: the database supplies a value if an INSERT names none. `generated`: the
+    database computes the value, and refuses any other. `frozen`: an UPDATE cannot set it. `unique_indexes`: how many
+    unique and exclusion constraints the table has, including those on expressions. `has_triggers`: a trigger may fill
+    columns before a row is inserted.
+    """
+
+    not_null: frozenset[str] = frozenset()
+    defaulted: frozenset[str] = frozenset()
+    generated: frozenset[str] = frozenset()
+    frozen: frozenset[str] = frozenset()
+    unique_indexes: int = 0
+    has_triggers: bool = False
+
+    @classmethod
+    def from_rows(cls, rows: Sequence[Row], unique_indexes: int, triggers: int = 0) -> Self:
+        """`rows`: the name of each column, and whether it is not null, defaulted, generated and frozen."""
+        fields = ("not_null", "defaulted", "generated", "frozen")
+        sets = {field: frozenset(row[0] for row in rows if row[n]) for n, field in enumerate(fields, 1)}
+        return cls(**sets, unique_indexes=unique_indexes, has_triggers=triggers > 0)
+
+
+class ForeignKey(NamedTuple):
+    """The `columns` of the table `child` refer to the columns `referenced` of `parent`. The tables are quoted."""
+
+    child: str
+    columns: tuple[str, ...]
+    parent: str
+    referenced: tuple[str, ...]
 
 
 class Condition(msgspec.Struct, frozen=True):
@@ -99,8 +140,6 @@ class Database(abc.ABC):
     """A column as text that compares case and accents exactly."""
     table_options: ClassVar[str] = ""
     """The end of CREATE TABLE."""
-    any_conflict: ClassVar[bool] = False
-    """Whether an upsert changes the row with the same value in any unique index, not only in the key's index."""
 
     where: str
     """The server and database, for error messages; without credentials."""
@@ -155,6 +194,39 @@ class Database(abc.ABC):
         """The columns of `SELECT * FROM source`."""
 
     @abc.abstractmethod
+    async def read_rules(self, schema: str | None, name: str) -> WriteRules:
+        """Read the rules of a table that exists."""
+
+    @abc.abstractmethod
+    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
+        """Read the foreign keys of a table, or with `incoming` those that refer to it.
+
+        Each row is one pair of columns: the key's name, the other table's schema and name, the referring column and the
+        referenced column. The schema is NULL if both tables are in the same one.
+        """
+
+    @abc.abstractmethod
+    async def copy_definition(self, schema: str | None, name: str, copy: str) -> None:
+        """Create an empty table with the types, defaults, checks and unique indexes of another, in one step.
+
+        Does nothing if the table is not an ordinary one. Foreign keys are not enforced in the copy.
+        """
+
+    async def enforce_constraints(self) -> None:  # noqa: B027 -- most databases always do
+        """Turn on the checks that the database omits by default. Call it outside of transactions."""
+
+    async def check_immediately(self) -> None:  # noqa: B027 -- most databases always do
+        """Check deferred constraints after each statement of this transaction, not at its end."""
+
+    def insert_into(self, table: str, columns: str) -> str:
+        """The beginning of an INSERT that stores the given values or fails."""
+        return f"INSERT INTO {table} ({columns})"
+
+    async def delete(self, table: str, where: Condition) -> None:
+        """Delete rows of this table only. Call it through `constraints.delete_rows`."""
+        await self.run(f"DELETE FROM {table} WHERE {where.text}", *where.values)  # noqa: S608 -- quoted
+
+    @abc.abstractmethod
     async def define(self, statement: str) -> None:
         """Execute a statement that changes tables. Call it outside of transactions, because MySQL would end them."""
 
@@ -172,11 +244,11 @@ class Database(abc.ABC):
 
     @abc.abstractmethod
     async def insert(
-        self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], key: Sequence[str] = ()
+        self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
         """Insert many rows in a transaction. `columns`: name -> values as `encode` made them.
 
-        `key`: change rows with the same key instead. The new rows must have distinct keys.
+        `on_conflict`: from the method of that name. The new rows must then have distinct keys.
         """
 
     @abc.abstractmethod
@@ -193,6 +265,8 @@ class Database(abc.ABC):
 
     def type_of(self, kind: str, *, in_key: bool = False) -> str:
         """The type of a new column."""
+        if kind not in self.types and not KIND.fullmatch(kind):  # it goes into the statement unquoted
+            raise Permanent(f"{kind!r} is not the name of a type", code="column")
         base, _, digits = kind.partition("(")
         return self.types["name" if in_key and base == "text" else base] + (f"({digits}" if digits else "")
 
@@ -207,6 +281,21 @@ class Database(abc.ABC):
                 await self.end(commit=False)
             raise
         await self.end(commit=True)
+
+    @contextlib.asynccontextmanager
+    async def savepoint(self, *, keep: bool = True) -> AsyncIterator[None]:
+        """Undo the block if it raises Permanent, or always without `keep`. The transaction can then continue."""
+        name = "collect_kept" if keep else "collect_undone"  # MySQL cannot nest savepoints of one name
+        await self.run(f"SAVEPOINT {name}")
+        try:
+            yield
+        except Permanent:
+            await self.run(f"ROLLBACK TO SAVEPOINT {name}")
+            await self.run(f"RELEASE SAVEPOINT {name}")
+            raise
+        if not keep:
+            await self.run(f"ROLLBACK TO SAVEPOINT {name}")
+        await self.run(f"RELEASE SAVEPOINT {name}")
 
 
 def upserting(db: Database, columns: Sequence[str], key: Sequence[str]) -> str:

@@ -3,6 +3,7 @@
 from plugins.api import Permanent
 from plugins.erasure import Erasure
 from plugins.sql.columns import Fitter, by_name
+from plugins.sql.constraints import delete_rows
 from plugins.sql.database import VALUE, Column, Condition, Database
 from plugins.sql.state import TABLES, State
 from plugins.sql.writer import keys_of
@@ -20,7 +21,10 @@ async def erase(db: Database, state: State, fitter: Fitter, erasure: Erasure) ->
         rows = f"FROM {fitter.place(name)} WHERE {where.text}"
         async with db.transaction():
             [[count]] = await db.rows(f"SELECT COUNT(*) {rows}", *where.values)
-            if count and not erasure.plan:
+            if count and not erasure.plan and erasure.before:  # retention must not cascade into other tables
+                references = await fitter.find_foreign_keys(name, incoming=True)
+                await delete_rows(db, fitter.place(name), references, where)
+            elif count and not erasure.plan:
                 await db.run(f"DELETE {rows}", *where.values)
         total += 0 if name in keys else int(count)
     return total

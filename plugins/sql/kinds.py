@@ -12,10 +12,9 @@ from typing import Any
 from plugins import ordering
 from plugins.sql.database import Column
 
-KINDS = (
-    "boolean", "integer", "decimal", "number", "text", "date", "time", "datetime", "timestamp", "binary", "json"
-)  # fmt: skip
 INT64 = 2**63 - 1
+TINYINT = 127
+"""The highest value of the column that MySQL creates for a boolean."""
 
 _OF = {bool: "boolean", int: "integer", float: "number", str: "text", list: "json", dict: "json"}
 _NUMERIC = ("boolean", "integer", "decimal", "number")
@@ -33,6 +32,11 @@ _CLOCK = re.compile(r"-?\d{1,3}:\d\d(:\d\d(\.\d+)?)?", re.ASCII)
 def base(kind: str) -> str:
     """The kind without its digits: `decimal(10,2)` is `decimal`."""
     return kind.partition("(")[0]
+
+
+def has_limit(column: Column) -> bool:
+    """Tell whether the type is narrower than those that the sink creates, such as `smallint` or `varchar(20)`."""
+    return column.room is not None and (column.kind != "integer" or column.room not in (TINYINT, INT64))
 
 
 def of(values: Sequence[Any]) -> str | None:
@@ -67,6 +71,7 @@ def _digits(kinds: Iterable[str]) -> str:
     sizes = [re.findall(r"\d+", kind) for kind in kinds]
     if not all(sizes):
         return "decimal"
+    sizes = [[*size, "0"][:2] for size in sizes]
     scale = max(int(scale) for _, scale in sizes)
     return f"decimal({max(int(digits) - int(own) for digits, own in sizes) + scale},{scale})"
 
@@ -78,11 +83,8 @@ def takes(column: Column, values: Sequence[Any], *, check: bool) -> bool:
     fit, and only then is the check worth its cost.
     """
     kind = base(column.kind)
-    if kind in ("", "json"):
+    if kind in ("", "json", "text"):
         return True
-    if kind == "text":
-        lengths = (len(str(value)) for value in values if value is not None)
-        return not check or column.room is None or max(lengths, default=0) <= column.room
     types = set(map(type, values))
     if list in types or dict in types:
         return False

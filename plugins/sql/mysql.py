@@ -22,8 +22,8 @@ from asyncmy.cursors import SSCursor
 
 from plugins import ordering
 from plugins.api import CollectError, Permanent, Retryable
-from plugins.digits import from_json
-from plugins.sql.database import VALUE, Column, Database, Index, Page, Row, Table
+from plugins.digits import from_json, text_of, to_json
+from plugins.sql.database import VALUE, Column, Condition, Database, Index, Page, Row, Table, WriteRules
 from plugins.sql.kinds import INT64
 from plugins.sql.place import Access, shown, tls_context, unreachable
 from plugins.sql.values import (
@@ -53,7 +53,11 @@ INSTANTS = ("timestamp", "datetime", "date")
 DATE = 10
 """Characters of a date without a time."""
 INSERTED = 5000
-"""Rows of one INSERT. They must fit into max_allowed_packet."""
+"""The most rows of one INSERT."""
+PACKET_HEADER = 16
+"""Bytes of max_allowed_packet that are left for the protocol."""
+GUARD = 7_140_921
+"""An arbitrary number by which the overflow of `Mysql.on_conflict` is recognised in the server's message."""
 
 logging.getLogger("asyncmy").setLevel(logging.ERROR)  # it logs each warning of the server
 
@@ -85,6 +89,28 @@ _LOG_GONE = (
     "keep its binary log for longer than the task may pause"
 )
 _SLOW = "raise timeout, or create an index on the columns of key and range"
+_BAD_VALUE = (
+    1118,
+    1264,
+    1265,
+    1292,
+    1300,
+    1365,
+    1366,
+    1367,
+    1406,
+    1416,
+    1690,
+    3140,
+    3157,
+    3643,
+    3751,
+    3988,
+    4078,
+)
+"""Errors for a value that is malformed, too long or out of range."""
+_BAD_ROW = (1048, 1062, 1216, 1217, 1263, 1364, 1369, 1451, 1452, 1526, 1586, 1644, 1761, 1762, 3819, 4025)
+"""Errors for a row that breaks NOT NULL, UNIQUE, a foreign key or CHECK, has no partition, or fails a trigger."""
 _ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
     **dict.fromkeys((1021, 1114), (Retryable, "disk-full", "free some space on the disk of the server")),
     1040: (Retryable, "busy", "raise max_connections on the server, or limit the shards that run at once"),
@@ -94,7 +120,8 @@ _ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
     1049: (Permanent, "source-missing", "check the database in the URL"),
     1142: (Permanent, "permission", _PRIVILEGE),
     NO_TABLE: (Permanent, "source-missing", "check the name of the table"),
-    **dict.fromkeys((1264, 1265, 1292, 1366, 1406), (Permanent, "value", "")),
+    **dict.fromkeys(_BAD_VALUE, (Permanent, "value", "")),
+    **dict.fromkeys(_BAD_ROW, (Permanent, "refused", "")),
     1205: (Retryable, "busy", "another transaction locks the same rows"),
     1213: (Retryable, "conflict", "two transactions waited for each other"),
     1227: (Permanent, "permission", "ask for the privileges REPLICATION SLAVE and REPLICATION CLIENT"),
@@ -122,6 +149,22 @@ _TYPES = {
 }
 
 
+_GENERATED = re.compile(r"(VIRTUAL|STORED) GENERATED")
+_TRIGGERS = f"""
+SELECT count(*) FROM information_schema.triggers
+WHERE event_object_schema = coalesce({VALUE}, DATABASE()) AND event_object_table = {VALUE}
+  AND event_manipulation = 'INSERT' AND action_timing = 'BEFORE'"""
+_IS_INNODB = f"""
+SELECT 1 FROM information_schema.tables
+WHERE table_schema = coalesce({VALUE}, DATABASE()) AND table_name = {VALUE} AND engine = 'InnoDB'"""
+_FOREIGN_KEYS = f"""
+SELECT constraint_name, nullif({{other}}table_schema, {{own}}table_schema), {{other}}table_name, column_name,
+       referenced_column_name
+FROM information_schema.key_column_usage
+WHERE referenced_table_name IS NOT NULL
+  AND {{own}}table_schema = coalesce({VALUE}, DATABASE()) AND {{own}}table_name = {VALUE}"""
+
+
 class Mysql(Database):
     """A connection to MySQL or MariaDB. Call `connect` first."""
 
@@ -130,7 +173,6 @@ class Mysql(Database):
     longest = 64
     share = " LOCK IN SHARE MODE"
     table_options = " CHARACTER SET utf8mb4"
-    any_conflict = True
 
     def __init__(self, access: Access) -> None:
         self.where = str(access.place)
@@ -139,6 +181,7 @@ class Mysql(Database):
         self._access = access
         self._busy = False
         self._mariadb = False
+        self._max_packet = 0
 
     async def connect(self) -> Self:
         place, timeout = self._access.place, self._access.timeout
@@ -165,6 +208,7 @@ class Mysql(Database):
         strict = "sql_mode = concat(@@sql_mode, ',STRICT_ALL_TABLES')"
         await self.run(f"SET time_zone = '+00:00', {strict}, {limit}")
         await self.run("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        [[self._max_packet]] = await self.rows("SELECT @@max_allowed_packet")
         return self
 
     def quoted(self, *names: str) -> str:
@@ -255,7 +299,7 @@ class Mysql(Database):
         await self.run(statement)
 
     def type_of(self, kind: str, *, in_key: bool = False) -> str:
-        digits = [int(number) for number in re.findall(r"\d+", kind)] or [65, 30]
+        digits = [*map(int, re.findall(r"\d+", kind)), 0][:2] if "(" in kind else [65, 30]
         if not kind.startswith("decimal"):
             return super().type_of(kind, in_key=in_key)
         return (
@@ -267,23 +311,80 @@ class Mysql(Database):
         return f"ALTER TABLE {table} MODIFY {column.quoted} {self.type_of(kind, in_key=not column.nullable)}{null}"
 
     def on_conflict(self, columns: Sequence[str], key: Sequence[str]) -> str:
-        names = [self.quoted(name) for name in columns if name not in key] or [self.quoted(key[0])]
-        return f"ON DUPLICATE KEY UPDATE {', '.join(f'{name} = VALUES({name})' for name in names)}"
+        """MySQL updates the row that has the same value in any unique index, and compares text by its collation.
+
+        So the first assignment fails, with an overflow, unless the row has exactly the same key.
+        """
+        keys = [*map(self.quoted, key)]
+        same = " AND ".join(f"CAST({name} AS BINARY) <=> CAST(VALUES({name}) AS BINARY)" for name in keys)
+        guard = f"{keys[0]} = IF(~{GUARD} + IF({same}, 0, {GUARD} + 1), {keys[0]}, NULL)"
+        names = [self.quoted(name) for name in columns if name not in key]
+        return (
+            f"ON DUPLICATE KEY UPDATE {', '.join([guard, *(f'{name} = VALUES({name})' for name in names)])}"
+        )
+
+    async def read_rules(self, schema: str | None, name: str) -> WriteRules:
+        source = self.quoted(*filter(None, [schema, name]))
+        columns = [
+            (
+                column,
+                null == "NO",
+                default is not None or "auto_increment" in extra,
+                _GENERATED.search(extra),
+                False,
+            )
+            for column, _, null, _, default, extra in await self.rows(f"SHOW COLUMNS FROM {source}")
+        ]
+        unique = {row[2] for row in await self.rows(f"SHOW INDEX FROM {source}") if not row[1]}
+        [[triggers]] = await self.rows(_TRIGGERS, schema, name)
+        return WriteRules.from_rows(columns, len(unique), triggers)
+
+    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
+        own, other = ("referenced_", "") if incoming else ("", "referenced_")
+        return await self.rows(_FOREIGN_KEYS.format(own=own, other=other), schema, name)
+
+    async def copy_definition(self, schema: str | None, name: str, copy: str) -> None:
+        if await self.rows(_IS_INNODB, schema, name):  # a staging table needs transactions
+            source, place = (self.quoted(*filter(None, [schema, table])) for table in (name, copy))
+            await self.define(f"CREATE TABLE {place} LIKE {source}")
+
+    async def delete(self, table: str, where: Condition) -> None:
+        """The catalogue hides the foreign keys of tables that the user may not read. These must not cascade either."""
+        await self.run("SET foreign_key_checks = 0")
+        try:
+            await super().delete(table, where)
+        finally:
+            await self.run("SET foreign_key_checks = DEFAULT")
 
     async def insert(
-        self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], key: Sequence[str] = ()
+        self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
         place, listed = self.quoted(*filter(None, [schema, table])), ", ".join(map(self.quoted, columns))
-        begin, end = (
-            f"INSERT INTO {place} ({listed}) VALUES",
-            self.on_conflict([*columns], key) if key else "",
-        )
-        count = len(next(iter(columns.values())))
-        for start in range(0, count, INSERTED):
+        for start in range(0, len(next(iter(columns.values()))), INSERTED):
             some = [column[start : start + INSERTED] for column in columns.values()]
-            if not (self._mariadb and await self._in_bulk(begin, some, end)):
-                rows = (f"({', '.join(map(self.connection.escape, row))})" for row in zip(*some, strict=True))
-                await self.run(f"{begin} {', '.join(rows)} {end}")
+            await self._insert_rows(f"{self.insert_into(place, listed)} VALUES", some, on_conflict)
+
+    async def _insert_rows(self, begin: str, columns: Sequence[Sequence[Any]], end: str) -> None:
+        """Insert rows with statements that fit into max_allowed_packet. The server disconnects after a larger one."""
+        count = len(columns[0])
+        upper_bound = 2 * len(to_json([begin, columns, end])) + 16 * count * len(
+            columns
+        )  # with escapes and prefixes
+        if upper_bound > self._max_packet and count > 1:
+            await self._insert_rows(begin, [column[: count // 2] for column in columns], end)
+            await self._insert_rows(begin, [column[count // 2 :] for column in columns], end)
+        elif upper_bound > self._max_packet or not (
+            self._mariadb and await self._in_bulk(begin, columns, end)
+        ):
+            rows = (f"({', '.join(map(self.connection.escape, row))})" for row in zip(*columns, strict=True))
+            statement = f"{begin} {', '.join(rows)} {end}"
+            if (size := len(statement.encode("utf-8", "surrogateescape")) + PACKET_HEADER) > self._max_packet:
+                raise Permanent(
+                    f"{self.where}: the row needs {size:,} bytes, but max_allowed_packet is {self._max_packet:,}; "
+                    "raise that setting on the server",
+                    code="refused",
+                )
+            await self.run(statement)
 
     async def _in_bulk(self, begin: str, columns: Sequence[Sequence[Any]], end: str) -> bool:
         """MariaDB takes many rows as binary values, three times as fast. False: these rows do not qualify."""
@@ -304,9 +405,9 @@ class Mysql(Database):
     def encode(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
         types = set(map(type, values))
         if column.kind == "binary":
-            return [value and from_base64(value) for value in values]
+            return [None if value is None else from_base64(value) for value in values]
         if column.kind in INSTANTS:
-            return [value and _time(value) for value in values]
+            return [None if value is None else _time(text_of(value)) for value in values]
         if column.kind == "number" and int in types:
             return [None if value is None else float(value) for value in values]
         if int in types and types <= _WHOLE and max(filter(None, values), default=0) > INT64:
@@ -376,6 +477,9 @@ class Mysql(Database):
         number = _number(error)
         if number in (0, CANNOT_CONNECT):
             return unreachable(self._access, error.__cause__ or error)
+        if str(GUARD) in str(error) and "BIGINT UNSIGNED" in str(error):
+            reason = "a row with another key has the same value in a unique index, as the table's collation compares it"
+            return Permanent(f"{self.where}: {reason}", code="refused")
         lost = (Retryable, "unreachable", "") if number >= CLIENT else (Permanent, "query", "")
         kind, code, remedy = _ERRORS.get(number, lost)
         return kind(

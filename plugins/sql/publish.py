@@ -5,26 +5,35 @@ table. If that step is missed, the next publish drops them.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+from collections.abc import Sequence
+
 from plugins.api import Permanent, Retryable, RunSummary
-from plugins.sql.columns import Fitter, by_name
-from plugins.sql.database import VALUE, Database
-from plugins.sql.state import HELD, MOVING, POSITIONS, SHARD, SHOWN, TABLES, TARGETS, State, age
-from plugins.sql.writer import RUN, Gone, keys_of, marking
+from plugins.sql.columns import Fitter
+from plugins.sql.database import Condition, Database, Row
+from plugins.sql.ownership import Claim, Ownership
+from plugins.sql.state import HELD, MOVING, POSITIONS, SHOWN, TABLES, TARGETS, State, age
+from plugins.sql.transfer import Transfer
+from plugins.sql.writer import Gone
 
 
 class Publisher:
     """One publish of one run."""
 
-    def __init__(self, db: Database, state: State, fitter: Fitter, run: RunSummary, gone: Gone) -> None:
+    def __init__(
+        self, db: Database, state: State, fitter: Fitter, ownership: Ownership, *, run: RunSummary, gone: Gone
+    ) -> None:
         self._db = db
         self._state = state
         self._fitter = fitter
+        self._ownership = ownership
+        self._transfer = Transfer(db, fitter, ownership)
         self._run = run
         self._gone = gone
 
     async def publish(self) -> None:
         run, state, mine = self._run, self._state, (self._run.generation, self._run.run)
-        tables = await self._extended()
+        tables = await state.rows(TABLES, "name, staging", run=run.run)
+        await self._transfer.extend(tables)
         async with self._db.transaction():
             before = await state.published()
             if before is not None and age(before) > age(mine):
@@ -36,12 +45,8 @@ class Publisher:
             if replaces and before is not None and not run.complete:
                 return
             await state.move(run.run, run.shards, HELD, MOVING)
-            for name, staging in tables:
-                if replaces:
-                    await self._empty(name, first=before is None)
-                if staging is not None:
-                    await self._move(name, staging)
-            if run.replaces and run.complete and run.records and self._gone != "keep":
+            await self._transfer_rows(tables, replaces=replaces, first=before is None)
+            if run.replaces and run.complete and self._gone != "keep":
                 await self._sweep()
             await state.move(run.run, run.shards, MOVING, SHOWN)
             await state.put(
@@ -49,49 +54,30 @@ class Publisher:
             )
         await self._clean_up()
 
-    async def _extended(self) -> list[tuple[str, str | None]]:
-        """The user's tables that have a staging table, each with that table, or None if it was never filled.
+    async def _transfer_rows(self, tables: Sequence[Row], *, replaces: bool, first: bool) -> None:
+        """Move the rows of the shards that are being published. `tables`: name and staging table, for this run.
 
-        Afterwards they have all columns of their staging tables.
+        A complete run that replaces also empties the tables that earlier runs have filled and that got no record now.
         """
-        found: list[tuple[str, str | None]] = []
-        for name, staging in await self._state.rows(TABLES, "name, staging", run=self._run.run):
-            filled = await self._fitter.table(staging) if staging else None
-            if filled is not None:
-                await self._fitter.extend(name, filled, SHARD)
-            if staging:
-                found.append((name, staging if filled else None))
-        return found
+        run, names = self._run, {name for name, staging in tables if staging}
+        where, values = self._state.where(run=run.run, published=MOVING)
+        shards = Condition(f"SELECT shard FROM {self._state.places[POSITIONS]} WHERE {where}", tuple(values))
+        if replaces:
+            staged = names or await self._db.rows(
+                shards.text, *shards.values
+            )  # a direct upsert replaces nothing
+            if staged and run.complete and not first:
+                names |= {
+                    name for name in await self._list_tables() if self._ownership.has(name, Claim.PUBLISHED)
+                }
+            await self._transfer.replace(sorted(names), shards, first=first)
+        else:
+            await self._transfer.append(shards)
+        for name, _ in tables:
+            await self._ownership.add(name, Claim.PUBLISHED)
 
-    async def _empty(self, name: str, *, first: bool) -> None:
-        """Delete the rows of earlier runs. Raises Permanent if the table has rows although this task has never
-        published a run.
-        """
-        if await self._fitter.table(name) is None:
-            return
-        place = self._fitter.place(name)
-        if first and await self._db.rows(f"SELECT 1 FROM {place} LIMIT 1"):
-            raise Permanent(
-                f"table {name!r} of {self._db.where} has rows from elsewhere, which a full run would delete; "
-                "choose another table, or empty this one and retry",
-                code="table-taken",
-            )
-        await self._db.run(f"DELETE FROM {place}")
-
-    async def _move(self, name: str, staging: str) -> None:
-        source, target = await self._fitter.table(staging), await self._fitter.table(name)
-        assert source is not None
-        assert target is not None
-        known = by_name(self._db, target)
-        fields = [column for column in source.columns.values() if column.name != SHARD]
-        into = ", ".join(known[self._db.folded(column.name)].quoted for column in fields)
-        shards, values = self._state.where(run=self._run.run, published=MOVING)
-        await self._db.run(
-            f"INSERT INTO {self._fitter.place(name)} ({into}) SELECT {', '.join(column.quoted for column in fields)} "
-            f"FROM {self._fitter.place(staging)} WHERE {self._db.quoted(SHARD)} IN "
-            f"(SELECT shard FROM {self._state.places[POSITIONS]} WHERE {shards})",
-            *values,
-        )
+    async def _list_tables(self) -> list[str]:
+        return sorted({name for (name,) in await self._state.rows(TABLES, "name")})
 
     async def _sweep(self) -> None:
         """Delete or mark the rows that earlier runs wrote and this full run has not seen.
@@ -99,26 +85,8 @@ class Publisher:
         If a newer run has begun, it has written some of these rows, so the sweep is left to that run.
         """
         run = self._run
-        [[newest]] = await self._state.rows(TARGETS, "run")
-        if newest != run.run:
-            return
-        for (name,) in await self._state.rows(TABLES, "name", run=run.run, staging=""):
-            seen = await self._fitter.table(keys_of(run.task, name))
-            if seen is None:
-                continue
-            place, noted = self._fitter.place(name), self._fitter.place(keys_of(run.task, name))
-            same = [
-                f"{noted}.{column.quoted} = {place}.{column.quoted}"
-                for column in seen.columns.values()
-                if column.name != RUN
-            ]
-            old = f"{self._db.quoted(RUN)} <> {VALUE}"
-            where = f"EXISTS (SELECT 1 FROM {noted} WHERE {' AND '.join(same)} AND {old})"
-            if self._gone == "delete":
-                await self._db.run(f"DELETE FROM {place} WHERE {where}", run.run)
-            else:
-                await self._db.run(*marking(self._db, place, where), run.run)
-            await self._db.run(f"DELETE FROM {noted} WHERE {old}", run.run)
+        if [*map(tuple, await self._state.rows(TARGETS, "run"))] == [(run.run,)]:
+            await self._transfer.sweep(await self._list_tables(), task=run.task, run=run.run, gone=self._gone)
 
     async def _refuse_late(self, before: tuple[int, str]) -> None:
         """Handle a publish that comes after a newer run was published.

@@ -11,17 +11,19 @@ same moment; the slower one then checks the table again.
 
 import asyncio
 import random
-from collections.abc import Mapping
+from collections.abc import Sequence
 from typing import Annotated, Any
 
 from plugins.api import (
     Batch,
+    CollectError,
     Effect,
     Permanent,
     PluginContext,
     Position,
     PositionMoved,
-    Retryable,
+    RecordError,
+    RecordsRefused,
     RunSummary,
     SinkContext,
 )
@@ -29,12 +31,12 @@ from plugins.erasure import Erasure
 from plugins.options import InvalidOption, about
 from plugins.sql.columns import Fitter
 from plugins.sql.connection import SqlOptions, connected, paths
-from plugins.sql.database import Database
+from plugins.sql.database import KIND, KINDS, Database
 from plugins.sql.erasing import erase
-from plugins.sql.kinds import KINDS, base
+from plugins.sql.ownership import Ownership
 from plugins.sql.publish import Publisher
 from plugins.sql.state import HELD, SHOWN, State, Stored, encoded
-from plugins.sql.writer import Gone, Pending, Writer
+from plugins.sql.writer import Gone, Pending, Refusal, Writer
 
 STREAM = "{stream}"
 MOST = 20_000
@@ -75,17 +77,20 @@ class SqlSinkOptions(SqlOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if (
-            not self.table.isprintable()
-            or not self.table
-            or self.table.lower().startswith(("sqlite_", "_collect_"))
-        ):
+        if not _is_table_name(self.table):
             raise InvalidOption(
                 "table", "is not a valid table name", allowed="a name without the prefix sqlite_ or _collect_"
             )
+        if not (self.schema or "").isprintable():
+            raise InvalidOption("schema", "contains a control character", remedy="remove it")
         for kind in self.types.values():
-            if base(kind) not in KINDS:
-                raise InvalidOption("types", f"has no type {kind!r}", allowed=KINDS)
+            if not KIND.fullmatch(kind):
+                raise InvalidOption(
+                    "types",
+                    f"has no type {kind!r}",
+                    allowed=KINDS,
+                    remedy="name one of them; only digits may follow in brackets, as in decimal(10,2)",
+                )
 
 
 class SqlSink:
@@ -95,6 +100,7 @@ class SqlSink:
     modes = frozenset({"upsert", "append", "replace"})
     Options = SqlSinkOptions
     paths = staticmethod(paths)
+    refuses_at_commit = True
     _writer: Writer
 
     def __init__(self) -> None:
@@ -128,7 +134,19 @@ class SqlSink:
                 stored = Stored()
                 await self._state.store(context.run, context.shard, stored, self._place)
         self.held, self.high = stored.records, stored.high
-        self._writer = Writer(db, self._state, self._fitter, context, staged=staged, gone=self._options.gone)
+        if not staged:
+            await db.enforce_constraints()
+        self._writer = Writer(
+            db,
+            self._state,
+            self._fitter,
+            self._ownership,
+            context,
+            staged=staged,
+            replaces=context.replaces or newer,
+            several=STREAM in self._options.table,
+            gone=self._options.gone,
+        )
         if STREAM not in self._options.table:
             await self._writer.destination(self._options.table)
         return stored.position
@@ -139,7 +157,16 @@ class SqlSink:
             raise Permanent(
                 "the records have no stream to name the table; set `stream` in [source]", code="options"
             )
-        pending = self._pending.setdefault(self._options.table.replace(STREAM, batch.stream), Pending())
+        name = self._options.table.replace(STREAM, batch.stream)
+        if not _is_table_name(name):
+            raise Permanent(
+                f"the stream {batch.stream!r} gives the invalid table name {name!r}; leave the stream out, or put a "
+                "prefix before {stream} in `table`",
+                code="options",
+            )
+        if batch.fields and not batch.records and batch.start == batch.end:
+            await self._writer.create_empty(name, batch.fields)
+        pending = self._pending.setdefault(name, Pending())
         pending.records += batch.records
         pending.fields.update(batch.fields)
         self._count += len(batch.records)
@@ -149,35 +176,37 @@ class SqlSink:
         self._writer.check(batch.records)
 
     async def commit(self, expected: Position, to: Position) -> None:
-        pending = {name: some for name, some in self._pending.items() if some.records}
-        self._pending, self._count, self._size = {}, 0, 0
-        if not pending and encoded(to) == encoded(expected):
+        """Raises RecordsRefused if the database refuses rows. The next call then stores the other records."""
+        if not self._count and encoded(to) == encoded(expected):
             return
-        check, attempt = False, 0
+        conflicts = 0
         while True:
-            attempt += 1
             try:
-                await self._commit(pending, expected, to, check=check)
-            except Retryable as error:
-                if error.code != "conflict" or attempt == TRIES:
+                await self._commit(expected, to)
+            except _RolledBack as rolled_back:
+                if not await self._writer.widen(rolled_back.refusals):
+                    raise self._discard(rolled_back.refusals) from None
+            except CollectError as error:
+                conflicts += 1
+                if error.code != "conflict" or conflicts == TRIES:
+                    self._clear()
                     raise
-                await asyncio.sleep(random.uniform(0, 0.1 * attempt))
-            except Permanent as error:
-                if error.code != "value" or check:
-                    raise
-                check = True  # a column is too narrow for a value: find it, and widen it
+                await asyncio.sleep(random.uniform(0, 0.1 * conflicts))
             else:
+                self._clear()
                 return
 
     async def publish(self, run: RunSummary) -> None:
         db = await self._connected(run.task)
-        await Publisher(db, self._state, self._fitter, run, self._options.gone).publish()
+        await Publisher(
+            db, self._state, self._fitter, self._ownership, run=run, gone=self._options.gone
+        ).publish()
 
     async def erase(self, erasure: Erasure) -> int:
         return await erase(await self._connected(erasure.task), self._state, self._fitter, erasure)
 
     async def shutdown(self) -> None:
-        self._pending = {}
+        self._clear()
         if self._db is not None:
             await self._db.close()
             self._db = None
@@ -188,25 +217,49 @@ class SqlSink:
             self._db = await connected(self._host, writes=True)
             self._state = State(self._db, options.schema, task, options.table)
             self._fitter = Fitter(self._db, options.schema, options.types)
+            self._ownership = Ownership(self._db, self._state, self._fitter, task)
             await self._state.prepare()
+            await self._ownership.load()
         return self._db
 
-    async def _commit(
-        self, pending: Mapping[str, Pending], expected: Position, to: Position, *, check: bool
-    ) -> None:
-        context, state = self._context, self._state
+    async def _commit(self, expected: Position, to: Position) -> None:
+        context, state, db = self._context, self._state, await self._connected(self._context.task)
         writes = [
-            write
-            for name, some in pending.items()
-            for write in await self._writer.ready(name, some, check=check)
+            write for name, some in self._pending.items() for write in await self._writer.prepare(name, some)
         ]
-        async with (await self._connected(context.task)).transaction():
+        async with db.transaction():
             await state.fence(context)
             found = await state.stored(context.run, context.shard) or Stored()
             if encoded(found.position) != encoded(expected):
                 raise PositionMoved(found.position)
-            for write in writes:
-                await self._writer.write(write)
-            held = found.records + sum(len(some.records) for some in pending.values())
+            await db.check_immediately()
+            if refusals := await self._writer.write(writes):
+                raise _RolledBack(refusals)
+            held = found.records + self._count
             await state.store(context.run, context.shard, Stored(to, held, self.high), self._place)
         self.held = held
+
+    def _discard(self, refusals: Sequence[Refusal]) -> RecordsRefused:
+        """Remove the refused records from those that wait for the commit."""
+        reasons = {id(write.records[0]): error for write, error in refusals}
+        errors = []
+        for pending in self._pending.values():
+            refused = [(record, reasons[id(record)]) for record in pending.records if id(record) in reasons]
+            errors += [RecordError(record, str(error), code=error.code) for record, error in refused]
+            pending.records = [record for record in pending.records if id(record) not in reasons]
+        self._count -= len(errors)
+        return RecordsRefused(errors)
+
+    def _clear(self) -> None:
+        self._pending, self._count, self._size = {}, 0, 0
+
+
+class _RolledBack(Exception):
+    """Ends a transaction in which the database has refused rows."""
+
+    def __init__(self, refusals: Sequence[Refusal]) -> None:
+        self.refusals = refusals
+
+
+def _is_table_name(name: str) -> bool:
+    return bool(name) and name.isprintable() and not name.lower().startswith(("sqlite_", "_collect_"))

@@ -161,6 +161,9 @@ class SqlCollector:
                 fields=fields,
             )
             position = portion.end
+        if position is None and context.shard.start is None:  # no row: a sink can still create an empty copy
+            fields = {name: column.kind for name, column in one.columns.items()}
+            yield Batch(self._options.stream or one.name, [], None, None, fields=fields)
 
     async def shutdown(self) -> None:
         if self._db is not None:

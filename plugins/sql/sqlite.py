@@ -4,6 +4,7 @@
 import asyncio
 import contextlib
 import math
+import re
 import sqlite3
 import sys
 import threading
@@ -17,7 +18,7 @@ import msgspec
 
 from plugins.api import CollectError, Permanent, Record, Retryable
 from plugins.digits import are_many
-from plugins.sql.database import VALUE, Column, Database, Index, Page, Row, Table, upserting
+from plugins.sql.database import VALUE, Column, Database, Index, Page, Row, Table, WriteRules, upserting
 from plugins.sql.values import as_text, finite, to_base64
 
 T = TypeVar("T")
@@ -36,9 +37,30 @@ _Finite = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_inf
 _PLAIN = list[tuple[int | _Finite | str | None, ...]]
 
 _READS = {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_RECURSIVE}
-_PRAGMAS = {"table_info", "index_list", "index_info"}
+_WRITES = {
+    *(sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE),
+    *(sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_SAVEPOINT),
+    *(sqlite3.SQLITE_CREATE_TABLE, sqlite3.SQLITE_ALTER_TABLE, sqlite3.SQLITE_DROP_TABLE),
+    *(sqlite3.SQLITE_CREATE_INDEX, sqlite3.SQLITE_REINDEX),
+}
+_PRAGMAS = {"table_info", "table_xinfo", "index_list", "index_info", "foreign_key_list"}
+_WRITER_PRAGMAS = {"foreign_keys", "quick_check"}
+"""ALTER TABLE runs quick_check itself."""
 _FORBIDDEN = {"fts3_tokenizer", "load_extension"}
 """Functions that let a query run code of its own choice."""
+
+_HEAD = r"""(?:"[^"]*"|'[^']*'|`[^`]*`|\[[^\]]*\]|--.*|/\*(?s:.*?)\*/|[^("'`\[])*+(?=\()"""
+"""The names and comments before the first bracket of a CREATE statement."""
+_CREATE_TABLE, _CREATE_UNIQUE = (
+    re.compile(f"CREATE TABLE {_HEAD}"),
+    re.compile(f"CREATE UNIQUE INDEX {_HEAD}"),
+)
+_FOREIGN_KEYS = f"""
+SELECT fk.id, NULL, {{other}}.name, fk."from",
+       coalesce(fk."to", (SELECT name FROM pragma_table_info(parent.name) WHERE pk = fk.seq + 1))
+FROM sqlite_master AS child, pragma_foreign_key_list(child.name) AS fk, sqlite_master AS parent
+WHERE child.type = 'table' AND child.name NOT GLOB '_collect_*'
+  AND parent.type = 'table' AND parent.name = fk."table" COLLATE NOCASE AND {{own}}.name = {VALUE}"""
 
 _BUSY = ("SQLITE_BUSY", "SQLITE_LOCKED")
 _UNUSABLE = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_READONLY", "SQLITE_CANTOPEN", "SQLITE_PERM")
@@ -119,7 +141,7 @@ class Sqlite(Database):
         if not found:
             return None
         source = self.quoted(name)
-        described = await self.rows(f"PRAGMA table_info({source})")
+        described = await self.rows(f"PRAGMA table_xinfo({source})")
         solid = {column: bool(strict) for _, column, _, strict, *_ in described}
         indexes = []
         for _, index, unique, _, partial in await self.rows(f"PRAGMA index_list({source})"):
@@ -147,17 +169,57 @@ class Sqlite(Database):
     def on_conflict(self, columns: Sequence[str], key: Sequence[str]) -> str:
         return upserting(self, columns, key)
 
+    async def read_rules(self, schema: str | None, name: str) -> WriteRules:  # noqa: ARG002 -- a file has one schema
+        columns = await self.rows(f"PRAGMA table_xinfo({self.quoted(name)})")
+        indexes = await self.rows(f"PRAGMA index_list({self.quoted(name)})")
+        has_alias = all(
+            index[3] != "pk" for index in indexes
+        )  # then the primary key is the rowid, and counts itself
+        rows = [
+            (column, not_null, default is not None or (key and has_alias), hidden > 1, False)
+            for _, column, _, not_null, default, key, hidden in columns
+        ]
+        return WriteRules.from_rows(rows, sum(index[2] for index in indexes))
+
+    async def read_foreign_keys(
+        self,
+        schema: str | None,  # noqa: ARG002 -- a file has one schema
+        name: str,
+        *,
+        incoming: bool,
+    ) -> Sequence[Row]:
+        own, other = ("parent", "child") if incoming else ("child", "parent")
+        return await self.rows(_FOREIGN_KEYS.format(own=own, other=other), name)
+
+    async def copy_definition(self, schema: str | None, name: str, copy: str) -> None:  # noqa: ARG002 -- as above
+        """The copy has the foreign keys too, but the connections that write into it do not enforce them."""
+        statement = (
+            f"SELECT sql FROM sqlite_master WHERE tbl_name = {VALUE} AND sql IS NOT NULL ORDER BY rowid"
+        )
+        async with self.transaction():
+            for number, (definition,) in enumerate(await self.rows(statement, name)):
+                if head := _CREATE_TABLE.match(definition):
+                    await self.run(f"CREATE TABLE {self.quoted(copy)} {definition[head.end() :]}")
+                elif head := _CREATE_UNIQUE.match(definition):
+                    index = f"{self.quoted(f'{copy}_{number}')} ON {self.quoted(copy)}"
+                    await self.run(f"CREATE UNIQUE INDEX {index} {definition[head.end() :]}")
+
+    async def enforce_constraints(self) -> None:
+        await self.run("PRAGMA foreign_keys = ON")
+
+    def insert_into(self, table: str, columns: str) -> str:
+        """A table may declare ON CONFLICT REPLACE or IGNORE, which would drop a row without an error."""
+        return f"INSERT OR ABORT INTO {table} ({columns})"
+
     async def insert(
         self,
         schema: str | None,  # noqa: ARG002 -- a file has one schema
         table: str,
         columns: Mapping[str, Sequence[Any]],
-        key: Sequence[str] = (),
+        on_conflict: str = "",
     ) -> None:
-        statement = (
-            f"INSERT INTO {self.quoted(table)} ({', '.join(map(self.quoted, columns))}) "
-            f"VALUES ({', '.join('?' * len(columns))}) {self.on_conflict([*columns], key) if key else ''}"
-        )
+        into = self.insert_into(self.quoted(table), ", ".join(map(self.quoted, columns)))
+        statement = f"{into} VALUES ({', '.join('?' * len(columns))}) {on_conflict}"
         await self._in_thread(
             lambda db: db.executemany(statement, zip(*columns.values(), strict=True)).close()
         )
@@ -216,7 +278,7 @@ class Sqlite(Database):
             if not self._writes:
                 db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, LONGEST)
                 db.execute("PRAGMA trusted_schema = OFF")
-                db.set_authorizer(_authorize)
+            db.set_authorizer(_authorize_writer if self._writes else _authorize)
             self._db = db
 
     def _refuse_link(self, db: sqlite3.Connection) -> None:
@@ -256,7 +318,7 @@ class Sqlite(Database):
         if code == "SQLITE_TOOBIG":
             return Permanent(f"{self.where}: a row is longer than {LONGEST} bytes", code="refused")
         if isinstance(error, sqlite3.IntegrityError):
-            return Permanent(f"{text}; the records violate a constraint of the table", code="refused")
+            return Permanent(text, code="refused")
         if code.startswith("SQLITE_IOERR") or isinstance(error, OSError):
             return Retryable(text, code="io")
         if str(error).startswith("no such table"):
@@ -276,6 +338,13 @@ def _authorize(action: int, first: str | None, second: str | None, *_: str | Non
         or (action == sqlite3.SQLITE_PRAGMA and first in _PRAGMAS)
     )
     return sqlite3.SQLITE_OK if allowed else sqlite3.SQLITE_DENY
+
+
+def _authorize_writer(action: int, first: str | None, second: str | None, *_: str | None) -> int:
+    """Allow what the sink needs: no other file, no virtual table, no trigger of its own, no forbidden function."""
+    if action in _WRITES or (action == sqlite3.SQLITE_PRAGMA and first in _WRITER_PRAGMAS):
+        return sqlite3.SQLITE_OK
+    return _authorize(action, first, second)
 
 
 def _page(db: sqlite3.Connection, statement: str, values: Sequence[Any], most: int) -> Page:

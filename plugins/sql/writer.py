@@ -8,15 +8,20 @@ own. So the publish of a full run finds the rows that the run did not see, and l
 import contextlib
 import hashlib
 import operator
-from collections.abc import Mapping, Sequence
+import random
+from collections.abc import Container, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, Literal
+from decimal import Decimal
+from typing import Any, Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
-from plugins.api import Record, RecordError, SinkContext
-from plugins.sql.columns import Fitter, Values, by_name, columnar
-from plugins.sql.database import Column, Database, Table, matching
+from plugins.api import Permanent, Record, RecordError, SinkContext
+from plugins.sql.columns import BATCH, Fitter, Values, by_name, columnar
+from plugins.sql.constraints import StagingCheck, delete_rows, plan_check
+from plugins.sql.database import Column, Database, ForeignKey, Table, matching
+from plugins.sql.ownership import Claim, Ownership
 from plugins.sql.state import SHARD, TABLES, State
 
 Gone = Literal["keep", "delete", "mark"]
@@ -24,6 +29,9 @@ RUN, DELETED_AT = "_collect_run", "_deleted_at"
 """Column names: the run, in the table of keys; the time of deletion, in the user's table."""
 CHANGE, DELETE = "_change", "delete"
 """The field in which sources of changes name the change, and its value for a deleted record."""
+CHANGED_AT = "_changed_at"
+MAX_REFUSALS = 1000
+"""Refused rows that one transaction searches for. It bounds how long the transaction holds its locks."""
 PORTION = 500
 """Rows that one statement names."""
 
@@ -35,30 +43,74 @@ class Pending(msgspec.Struct):
     fields: dict[str, str] = {}
 
 
-class Write(msgspec.Struct):
-    """What a commit does to a table: it inserts `columns`, and deletes or marks the rows with the keys `gone`."""
+class Write(msgspec.Struct, frozen=True):
+    """Rows for one statement. `values`: the `records` by field. `deleted`: they report deleted rows.
+
+    `notes_keys`: the keys also go into the table of keys.
+    """
+
+    name: str
+    records: Sequence[Record]
+    values: Values
+    deleted: bool = False
+    notes_keys: bool = False
+
+    def select(self, indexes: Sequence[int]) -> "Write":
+        """Return the same write with some of its rows."""
+        values = {field: [column[index] for index in indexes] for field, column in self.values.items()}
+        return replace(self, records=[self.records[index] for index in indexes], values=values)
+
+
+class Refusal(NamedTuple):
+    """A write of one row, and the database's reason to refuse it."""
+
+    write: Write
+    error: Permanent
+
+
+class Destination(msgspec.Struct):
+    """The table that a run fills for a table of the user: a staging table, or that table itself.
+
+    `references`: the foreign keys that refer to it. `prepared`: a staging table was created, and `check` was set.
+    """
 
     table: str
-    columns: Mapping[str, Sequence[Any]]
-    key: Sequence[Column] = ()
-    gone: Sequence[Sequence[Any]] = ()
+    prepared: bool = False
+    check: StagingCheck | None = None
+    references: Sequence[ForeignKey] = ()
 
 
 class Writer:
-    """Writes for one shard. `staged`: into staging tables."""
+    """Writes for one shard.
+
+    `staged`: into staging tables. `replaces`: their rows will replace the existing ones. `several`: each stream has its
+    own table.
+    """
 
     def __init__(
-        self, db: Database, state: State, fitter: Fitter, context: SinkContext, *, staged: bool, gone: Gone
+        self,
+        db: Database,
+        state: State,
+        fitter: Fitter,
+        ownership: Ownership,
+        context: SinkContext,
+        *,
+        staged: bool,
+        replaces: bool,
+        several: bool,
+        gone: Gone,
     ) -> None:
         self._db = db
         self._state = state
         self._fitter = fitter
+        self._ownership = ownership
         self._context = context
         self._staged = staged
+        self._replaces = replaces
+        self._several = several
         self._gone = gone
         self._key = context.key if context.mode == "upsert" else ()
-        self._filled: dict[str, str] = {}
-        """A table of the user -> the table that this run fills: a staging table or itself."""
+        self._destinations: dict[str, Destination] = {}
 
     def check(self, records: Sequence[Record]) -> int:
         """The size of the records as JSON. Raises RecordError if no table can hold one."""
@@ -89,75 +141,258 @@ class Writer:
             if reason:
                 raise RecordError(record, f"the value in {name!r} {reason}", code="value")
 
-    async def destination(self, name: str) -> str:
+    async def destination(self, name: str) -> Destination:
         """The table that this run fills for a table of the user. Raises Permanent if it belongs to another task."""
-        if name not in self._filled:
+        if name not in self._destinations:
             task, run = self._context.task, self._context.run
             digest = hashlib.blake2b(f"{task}\0{run}\0{name}".encode(), digest_size=8).hexdigest()
             staging = f"_collect_{digest}" if self._staged else ""
+            self._fitter.check_names(name, ())
             async with self._db.transaction():
                 if not self._key:
                     await self._state.claim(name)
+                await self._ownership.add(name, Claim.OPENED)
                 row = {"run": run, "name": name, "staging": staging}
                 await self._state.put(TABLES, row, "task", "target", "run", "name")
-            self._filled[name] = staging or name
-        return self._filled[name]
+            self._destinations[name] = Destination(staging or name)
+        return self._destinations[name]
 
-    async def ready(self, name: str, pending: Pending, *, check: bool) -> list[Write]:
-        """Make the tables fit the records, and the records fit the tables. `check`: see `Fitter.fit`."""
-        values, hints, place = columnar(pending.records), dict(pending.fields), await self.destination(name)
-        gone: list[tuple[Any, ...]] = []
-        notes = self._key and self._gone != "keep" and CHANGE not in values
+    async def create_empty(self, name: str, fields: Mapping[str, str]) -> None:
+        """Give an empty stream its table. Without the types of the fields, the first record must choose them."""
+        await self.destination(name)
+        known = {*self._key} <= {*fields} and (all(fields.values()) or not self._db.typed)
+        if known and all(map(_is_name, fields)) and await self._fitter.table(name) is None:
+            await self._fit(name, {field: [] for field in fields}, fields)
+
+    async def prepare(self, name: str, pending: Pending) -> list[Write]:
+        """Make the tables fit the records, and return the writes in their order. Call it outside of transactions."""
+        destination = await self.destination(name)
+        earlier, deleted, current = _sort_changes(pending.records, self._key)
+        if self._gone == "delete":
+            earlier = []
+        writes = await self._prepare_rows(name, earlier, pending.fields)
+        if deleted:
+            values = columnar(deleted)
+            if self._gone == "keep":  # the row shows that it was deleted
+                await self._fit(name, values, pending.fields)
+            elif self._gone == "mark":
+                await self._fit(name, {field: values[field] for field in self._key}, pending.fields)
+            elif not self._staged:
+                destination.references = await self._fitter.find_foreign_keys(name, incoming=True)
+            writes.append(Write(name, deleted, values, deleted=True))
+        return writes + await self._prepare_rows(name, current, pending.fields)
+
+    async def write(self, writes: Sequence[Write]) -> list[Refusal]:
+        """Write all rows that the database accepts, and return the others. Needs a transaction.
+
+        A statement that is refused is cut in halves until the bad rows are alone. The search stops at `MAX_REFUSALS`.
+        A refused row may only have come too early, such as a child before its parent. So the refused rows are tried
+        again for as long as one of them succeeds.
+        """
+        refusals: list[Refusal] = []
+        for write in writes:
+            await self._bisect(write, refusals)
+        while 0 < len(refusals) < MAX_REFUSALS:
+            before, refusals = refusals, []
+            for refusal in reversed(before):
+                await self._bisect(refusal.write, refusals)
+            if len(refusals) == len(before):
+                break
+        return refusals
+
+    async def widen(self, refusals: Sequence[Refusal]) -> bool:
+        """Widen the sink's own columns for values that were refused. Returns whether another attempt may succeed."""
+        changed = False
+        for name, destination in self._destinations.items():
+            writes = [write for write, error in refusals if write.name == name and error.code == "value"]
+            if writes:
+                values = columnar([write.records[0] for write in writes])
+                fixed = await self._ownership.find_fixed_columns(name)
+                changed |= await self._fitter.widen(destination.table, values, fixed)
+        return changed
+
+    async def _prepare_rows(
+        self, name: str, records: Sequence[Record], hints: Mapping[str, str]
+    ) -> list[Write]:
+        """Return the writes that insert or update these records.
+
+        A field that the task has written before and that a record lacks becomes NULL. If its column is NOT NULL and has
+        a default, it gets the default; the statement must then leave the column out.
+        """
+        if not records:
+            return []
+        write = Write(name, records, columnar(records))
         if self._key:
-            values = _last_of_each(values, self._key)
-        if self._key and self._gone != "keep":
-            values, gone = self._without_deleted(values)
-        if self._gone == "mark":
-            values[DELETED_AT] = [None] * _count(values)
-            hints[DELETED_AT] = "timestamp"
-        if self._staged:
-            values[SHARD] = [self._context.shard] * _count(values)
-            known = await self._fitter.table(name)
-            hints |= {} if known is None else {field: column.kind for field, column in known.columns.items()}
-        table = await self._fitter.fit(place, values, hints, self._key, check=check)
-        writes = [self._fitted(place, table, values, gone)]
-        if notes:
-            keys = {field: values[field] for field in self._key}
-            seen = keys_of(self._context.task, name)
-            table = await self._fitter.keys(seen, place, self._key, RUN)
-            writes.append(self._fitted(seen, table, {**keys, RUN: [self._context.run] * _count(values)}))
-        return writes
-
-    def _fitted(self, place: str, table: Table, values: Values, gone: Sequence[Sequence[Any]] = ()) -> Write:
-        columns = by_name(self._db, table)
-        found = {
-            column.name: self._db.encode(column, values[field])
-            for field in values
-            if (column := columns.get(self._db.folded(field))) is not None
+            write = _keep_last_of_each(write, self._key)
+        table = await self._fit(name, write.values, hints)
+        if notes_keys := bool(self._key) and self._gone != "keep" and CHANGE not in write.values:
+            await self._fitter.keys(
+                keys_of(self._context.task, name), self._destinations[name].table, self._key, RUN
+            )
+        rules, columns = await self._fitter.read_rules(name), by_name(self._db, table)
+        given = {self._db.folded(field): field for field in write.values}
+        written = self._ownership.get_columns(name, Claim.WROTE)
+        fields = {
+            given.get(field, column.name): column for field, column in columns.items() if field in written
         }
-        return Write(place, found, [columns[self._db.folded(field)] for field in self._key], gone)
+        values = {field: write.values.get(field, [None] * len(write.records)) for field in fields}
+        write = Write(name, write.records, values, notes_keys=notes_keys)
+        optional = [
+            field for field, column in fields.items() if column.name in rules.not_null & rules.defaulted
+        ]
+        return _group_by_fields(write, [field for field in optional if None in values[field]])
 
-    async def write(self, write: Write) -> None:
-        """Needs a transaction."""
-        place = self._fitter.place(write.table)
-        for start in range(0, len(write.gone), PORTION):
-            where = matching(self._db, write.key, write.gone[start : start + PORTION])
-            if self._gone == "delete":
-                await self._db.run(f"DELETE FROM {place} WHERE {where.text}", *where.values)
-            else:
-                await self._db.run(*marking(self._db, place, where.text), *where.values)
-        if _count(write.columns):
-            await self._db.insert(self._fitter.schema, write.table, write.columns, self._key)
+    async def _fit(self, name: str, values: Values, hints: Mapping[str, str]) -> Table:
+        """Change the destination to hold the values, and return it."""
+        destination, known = await self.destination(name), await self._fitter.table(name)
+        computed = {*map(self._db.folded, (await self._fitter.read_rules(name)).generated)}
+        values = {field: column for field, column in values.items() if self._db.folded(field) not in computed}
+        hints = {**hints, DELETED_AT: "timestamp", SHARD: "text"}
+        if self._gone == "mark":
+            values = {**values, DELETED_AT: []}
+        await self._ownership.claim_fields(name, values)
+        if self._staged:
+            values = {**values, SHARD: []}
+        if self._staged and known is not None:
+            hints |= {field: column.kind for field, column in known.columns.items()}
+            await self._prepare_staging(name, known)
+        fixed = await self._ownership.find_fixed_columns(name)
+        return await self._fitter.fit(destination.table, values, hints, self._key, fixed=fixed)
 
-    def _without_deleted(self, values: Values) -> tuple[dict[str, Sequence[Any]], list[tuple[Any, ...]]]:
-        """The records that are still in the source, and the keys of the others."""
-        changes = values.get(CHANGE, ())
-        gone = [place for place, change in enumerate(changes) if change == DELETE]
-        if not gone:
-            return dict(values), []
-        rest = sorted({*range(len(changes))} - {*gone})
-        keys = [tuple(values[field][place] for field in self._key) for place in gone]
-        return {field: [column[place] for place in rest] for field, column in values.items()}, keys
+    async def _prepare_staging(self, name: str, table: Table) -> None:
+        """Create the staging table as a copy of the user's table, and choose the checks that the copy cannot make."""
+        destination, rules = self._destinations[name], await self._fitter.read_rules(name)
+        if destination.prepared:
+            return
+        written = self._ownership.get_columns(name, Claim.WROTE)
+        unwritten = {
+            column for column in table.columns if self._db.folded(column) not in written
+        } - rules.generated
+        if not (
+            rules.has_triggers and (unwritten & rules.not_null) - rules.defaulted
+        ):  # a copy has no triggers
+            await self._fitter.copy_definition(name, destination.table)
+        if (staging := await self._fitter.table(destination.table)) is not None:
+            destination.check = await plan_check(
+                self._fitter,
+                name,
+                destination.table,
+                columns={*staging.columns} - (unwritten & rules.defaulted),
+                appends=not self._replaces,
+                is_filled=self._is_filled,
+            )
+        if destination.check is not None:
+            await self._fitter.add_batch_column(destination.table)
+        destination.prepared = True
+
+    async def _is_filled(self, place: str) -> bool:
+        """Tell whether the run may bring rows for this table too. They are not there before it is published."""
+        if not self._several:
+            return False
+        if any(self._fitter.place(name) == place for (name,) in await self._state.rows(TABLES, "name")):
+            return True
+        return not await self._db.rows(f"SELECT 1 FROM {place} LIMIT 1")
+
+    async def _bisect(self, write: Write, refusals: list[Refusal]) -> None:
+        if len(refusals) >= MAX_REFUSALS:
+            return
+        try:
+            async with self._db.savepoint():
+                await (self._delete(write) if write.deleted else self._insert(write))
+        except Permanent as error:
+            if error.code not in ("value", "refused"):
+                raise
+            failure = error
+        else:
+            return
+        if (count := len(write.records)) == 1:
+            refusals.append(Refusal(write, failure))
+        else:
+            await self._bisect(write.select(range(count // 2)), refusals)
+            await self._bisect(write.select(range(count // 2, count)), refusals)
+
+    async def _insert(self, write: Write) -> None:
+        destination, count = self._destinations[write.name], len(write.records)
+        values, batch = dict(write.values), random.getrandbits(63)
+        if self._staged:
+            values[SHARD] = [self._context.shard] * count
+        if destination.check is not None:
+            values[BATCH] = [batch] * count
+        rules, written = (
+            await self._fitter.read_rules(write.name),
+            self._ownership.get_columns(write.name, Claim.WROTE),
+        )
+        reset = [column for column in rules.not_null & rules.defaulted if self._db.folded(column) in written]
+        names = await self._insert_values(destination.table, values, reset=reset, frozen=rules.frozen)
+        if destination.check is not None:
+            await destination.check.verify(
+                self._db, batch, [name for name in names if name not in (SHARD, BATCH)]
+            )
+        if write.notes_keys:
+            keys = {field: values[field] for field in self._key}
+            await self._insert_values(
+                keys_of(self._context.task, write.name), {**keys, RUN: [self._context.run] * count}
+            )
+
+    async def _insert_values(
+        self, table: str, values: Values, *, reset: Sequence[str] = (), frozen: Container[str] = ()
+    ) -> list[str]:
+        """Insert or update rows, and return the names of the columns that got values.
+
+        An update also sets the columns `reset`, to their defaults if they have no values. It never sets those `frozen`.
+        """
+        columns = await self._find_columns(table, values)
+        encoded = {column.name: self._encode(column, values[field]) for field, column in columns.items()}
+        defaults = await self._find_columns(table, reset)
+        updated = [name for name in dict.fromkeys([*encoded, *defaults]) if name not in frozen]
+        on_conflict = self._db.on_conflict(updated, self._key) if self._key else ""
+        await self._db.insert(self._fitter.schema, table, encoded, on_conflict)
+        return [*encoded]
+
+    async def _delete(self, write: Write) -> None:
+        """Delete or mark rows. With `gone = "keep"`, set only the fields that the report of the deletion has."""
+        db, destination = self._db, self._destinations[write.name]
+        place, columns = (
+            self._fitter.place(destination.table),
+            await self._find_columns(destination.table, write.values),
+        )
+        if not {*self._key} <= {*columns}:
+            return  # the table does not exist yet
+        groups: dict[tuple[Any, ...], list[list[Any]]] = {}
+        for record in write.records:
+            notes = [field for field in (CHANGE, CHANGED_AT) if field in columns and self._gone == "keep"]
+            changes = tuple((field, record[field]) for field in notes if record.get(field) is not None)
+            groups.setdefault(changes, []).append([record[field] for field in self._key])
+        for changes, keys in groups.items():
+            for start in range(0, len(keys), PORTION):
+                where = matching(db, [columns[field] for field in self._key], keys[start : start + PORTION])
+                if self._gone == "delete":
+                    await delete_rows(db, place, destination.references, where)
+                elif self._gone == "mark":
+                    await db.run(*marking(db, place, where.text), *where.values)
+                else:
+                    bound = {
+                        columns[field].quoted: db.bound(columns[field], value) for field, value in changes
+                    }
+                    listed = ", ".join(f"{column} = {mark}" for column, (mark, _) in bound.items())
+                    values = [value for _, value in bound.values()]
+                    await db.run(f"UPDATE {place} SET {listed} WHERE {where.text}", *values, *where.values)
+
+    async def _find_columns(self, table: str, fields: Iterable[str]) -> dict[str, Column]:
+        described = await self._fitter.table(table)
+        columns = {} if described is None else by_name(self._db, described)
+        return {field: column for field in fields if (column := columns.get(self._db.folded(field)))}
+
+    def _encode(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
+        """Raises Permanent (code "value") for values that the driver would fail on, or the database would round."""
+        try:
+            if column.kind == "integer" and not {float, Decimal}.isdisjoint(map(type, values)):
+                values = [*map(_to_integer, values)]
+            return self._db.encode(column, values)
+        except (TypeError, ValueError, OverflowError) as error:
+            raise Permanent(
+                f"the column {column.name!r} holds {column.kind} values: {error}", code="value"
+            ) from None
 
 
 def keys_of(task: str, table: str) -> str:
@@ -179,21 +414,56 @@ def _is_name(name: str) -> bool:
     return bool(name) and name.isprintable() and not name.lower().startswith("_collect_")
 
 
-def _count(values: Values) -> int:
-    return len(next(iter(values.values()), ()))
+def _to_integer(value: Any) -> Any:
+    if not isinstance(value, float | Decimal):
+        return value
+    if value != int(value):
+        raise ValueError(f"{value} has a fraction")
+    return int(value)
 
 
-def _last_of_each(values: Values, key: Sequence[str]) -> dict[str, Sequence[Any]]:
-    """The last record of each key. They are sorted, so two shards lock rows in the same order."""
-    first = values[key[0]]
+def _sort_changes(
+    records: list[Record], key: Sequence[str]
+) -> tuple[list[Record], list[Record], list[Record]]:
+    """Divide records into the last values of rows that were deleted afterwards, those deletions, and current rows.
+
+    The current rows are written last, because the database may take the key of one for the key of a deleted row.
+    """
+    if not key or DELETE not in map(operator.methodcaller("get", CHANGE), records):
+        return [], [], records
+    rows: dict[Any, Record] = {}
+    deleted: dict[Any, Record] = {}
+    for record in records:
+        identity = tuple(record[field] for field in key)
+        deleted.pop(identity, None)
+        (deleted if record.get(CHANGE) == DELETE else rows)[identity] = record
+    earlier = [rows.pop(identity) for identity in deleted if identity in rows]
+    return earlier, [*deleted.values()], [*rows.values()]
+
+
+def _group_by_fields(write: Write, optional: Sequence[str]) -> list[Write]:
+    """Divide a write so that each part leaves out the optional fields that its records lack."""
+    if not optional:
+        return [write]
+    groups: dict[tuple[str, ...], list[int]] = {}
+    for index, record in enumerate(write.records):
+        groups.setdefault(tuple(field for field in optional if field not in record), []).append(index)
+    parts = []
+    for missing, indexes in groups.items():
+        values = {field: column for field, column in write.values.items() if field not in missing}
+        parts.append(replace(write, values=values).select(indexes))
+    return parts
+
+
+def _keep_last_of_each(write: Write, key: Sequence[str]) -> Write:
+    """Keep the last record of each key. They are sorted, so two shards lock rows in the same order."""
+    first = write.values[key[0]]
     with contextlib.suppress(TypeError):
         if all(map(operator.lt, first, first[1:])):  # as most sources give them
-            return dict(values)
-    last = {found: place for place, found in enumerate(zip(*(values[field] for field in key), strict=True))}
+            return write
+    identities = zip(*(write.values[field] for field in key), strict=True)
+    last = {identity: index for index, identity in enumerate(identities)}
     try:
-        places = [last[found] for found in sorted(last)]
+        return write.select([last[identity] for identity in sorted(last)])
     except TypeError:  # values of different types
-        places = [last[found] for found in sorted(last, key=repr)]
-    if places == list(range(_count(values))):
-        return dict(values)
-    return {field: [column[place] for place in places] for field, column in values.items()}
+        return write.select([last[identity] for identity in sorted(last, key=repr)])

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from plugins.api import Batch, Permanent, Record, RecordError, RunSummary, SinkContext
+from plugins.api import Batch, Permanent, Record, RecordError, RecordsRefused, RunSummary, SinkContext
 from plugins.options import OptionErrors, decode
 from plugins.sql.sink import SqlSink
 from plugins.testing import plugin_context
@@ -102,15 +102,9 @@ async def test_a_wrong_hint_costs_no_record(base: Base) -> None:
     assert [row["at"] for row in base.table("u")] == ["hidden"]
 
 
-async def test_narrow_columns_of_a_table_become_wider(base: Base) -> None:
-    base.run("CREATE TABLE t (id smallint PRIMARY KEY, name varchar(3), big int, n bigint)")
-    rows = [{"id": 1, "name": "abc", "big": 5, "n": 1}]
-    await put(base, rows, [{"id": 70_000, "name": "abcd", "big": 2**40, "n": 2**64 - 1}], **KEYED)
-    found = base.table("t")
-    assert [(row["id"], row["name"], row["big"], int(row["n"])) for row in found] == [
-        (1, "abc", 5, 1),
-        (70_000, "abcd", 2**40, 2**64 - 1),
-    ]
+async def test_an_integer_column_of_the_sink_grows_beyond_64_bits(base: Base) -> None:
+    await put(base, [{"id": 1, "n": 1}], [{"id": 2, "n": 2**64 - 1}], **KEYED)
+    assert [(row["id"], int(row["n"])) for row in base.table("t")] == [(1, 1), (2, 2**64 - 1)]
 
 
 async def test_text_fits_columns_with_types(base: Base) -> None:
@@ -171,13 +165,13 @@ async def test_several_tables_of_one_source(base: Base) -> None:
 async def test_an_upsert_never_changes_another_row(mysql: Base, postgres: Base) -> None:
     """MySQL updates the row that has the same value in any unique index."""
     for one, message in (
-        (mysql, "could change the wrong row, because mail is unique too"),
+        (mysql, "a row with another key has the same value"),
         (postgres, "duplicate key"),
     ):
         one.run(
             "CREATE TABLE t (id int PRIMARY KEY, mail varchar(9) UNIQUE)", "INSERT INTO t VALUES (1, 'a')"
         )
-        with pytest.raises(Permanent, match=message):
+        with pytest.raises(RecordsRefused, match=message):
             await put(one, [{"id": 2, "mail": "a"}], **KEYED)
         assert one.table("t") == [{"id": 1, "mail": "a"}]
 
@@ -211,6 +205,18 @@ async def test_an_infinite_number_does_not_become_null(postgres: Base) -> None:
     [
         ({"table": "a\nb"}, "table: is not a valid"),
         ({"table": "t", "types": {"a": "int"}}, "types: has no type 'int'"),
+        *(
+            ({"table": "t", "types": {"a": kind}}, "types: has no type")
+            for kind in (
+                "decimal(1,1) CHECK(f())",
+                "text(1)\n",
+                "text(\N{FULLWIDTH DIGIT ONE})",
+                "text()",
+                "name",
+                "",
+            )
+        ),
+        ({"table": "t", "schema": "a\0"}, "schema: contains a control character"),
         ({"table": "t", "path": "shop.db"}, "path: cannot be used with url"),
     ],
 )

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from plugins.api import Batch, Permanent, PositionMoved, RecordError, RunSummary, SinkContext
+from plugins.api import Batch, Permanent, PositionMoved, RecordError, RecordsRefused, RunSummary, SinkContext
 from plugins.options import OptionErrors, decode
 from plugins.sql.sink import SqlSink
 from plugins.sql.sqlite import Sqlite
@@ -136,7 +136,7 @@ async def test_data_and_position_are_one_transaction(tmp_path: Path) -> None:
     upsert: dict[str, Any] = {"mode": "upsert", "key": ("id",)}
     sink = await opened(tmp_path, **upsert)
     await sink.write(Batch(stream="", records=[{"id": 1}, {"id": 7}], start=None, end=2))
-    with pytest.raises(Permanent, match="the records violate a constraint"):
+    with pytest.raises(RecordsRefused, match="CHECK constraint failed"):
         await sink.commit(None, 2)
     await sink.shutdown()
     again = await opened(tmp_path, **upsert)
@@ -167,7 +167,14 @@ async def test_replace_is_invisible_until_published_and_keeps_indexes(tmp_path: 
             name for (name,) in db.execute("SELECT name FROM sqlite_master WHERE name NOT LIKE 'sqlite_%'")
         }
     db.close()
-    assert names == {"rows", "mine", "_collect_positions", "_collect_tables", "_collect_targets"}
+    assert names == {
+        "rows",
+        "mine",
+        "_collect_owned",
+        "_collect_positions",
+        "_collect_tables",
+        "_collect_targets",
+    }
 
 
 async def test_an_empty_replacing_run_empties_the_table(tmp_path: Path) -> None:
@@ -241,6 +248,33 @@ async def test_a_table_without_a_key_is_of_one_task(tmp_path: Path) -> None:
     await put(await opened(tmp_path), ROWS)
     with pytest.raises(Permanent, match="to task t, so task other cannot write there"):
         await opened(tmp_path, task="other")
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "CREATE TABLE t (n CHECK (fts3_tokenizer('simple') IS NOT NULL))",
+        "SELECT fts3_tokenizer('simple')",
+        "ATTACH ':memory:' AS other",
+        "VACUUM INTO ':memory:'",
+        "PRAGMA writable_schema = ON",
+        "CREATE VIRTUAL TABLE t USING fts4(a)",
+    ],
+)
+async def test_a_writer_may_do_only_what_the_sink_needs(tmp_path: Path, statement: str) -> None:
+    db = await Sqlite(tmp_path / "a.db", "a.db", 60, writes=True).connect()
+    with pytest.raises(Permanent, match="authoriz"):
+        await db.run(statement)
+    await db.close()
+
+
+async def test_a_source_cannot_name_sql_as_a_type_or_a_state_table_as_a_stream(tmp_path: Path) -> None:
+    sink = await opened(tmp_path, table="{stream}", mode="upsert", key=("id",))
+    with pytest.raises(Permanent, match="invalid table name '_collect_targets'"):
+        await sink.write(Batch("_collect_targets", ROWS, None, 1))
+    with pytest.raises(Permanent, match="is not the name of a type"):
+        Sqlite(tmp_path, "", 1).type_of("text(1), injected text(1)")
+    await sink.shutdown()
 
 
 async def test_waiting_writers_leave_a_thread_to_the_writer_with_the_lock(tmp_path: Path) -> None:

@@ -50,7 +50,7 @@ class SqlStore:
                 for name, column in self._described[table].columns.items()
                 if name in COLUMNS[table]
             }
-            await db.insert(None, table, columns, ["id"])
+            await db.insert(None, table, columns, db.on_conflict([*columns], ["id"]))
 
     async def delete(self, table: str, ids: Sequence[str]) -> None:
         await self._db.run(f"DELETE FROM {table} WHERE id IN ({_marks(ids)})", *ids)

@@ -1,0 +1,142 @@
+"""Moves staged rows into the user's tables, and deletes the rows that a full run replaces or has not seen."""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+from collections.abc import Mapping, Sequence
+
+from plugins.api import Permanent
+from plugins.sql.columns import Fitter, by_name
+from plugins.sql.constraints import EVERY_ROW, delete_rows, find_references, find_referring_table
+from plugins.sql.database import VALUE, Column, Condition, Database, ForeignKey
+from plugins.sql.ownership import Claim, Ownership
+from plugins.sql.state import SHARD
+from plugins.sql.writer import RUN, Gone, keys_of, marking
+
+
+class Transfer:
+    """The changes that one publish makes to the user's tables. All methods but `extend` need its transaction."""
+
+    def __init__(self, db: Database, fitter: Fitter, ownership: Ownership) -> None:
+        self._db = db
+        self._fitter = fitter
+        self._ownership = ownership
+        self._staged: dict[str, tuple[str, list[Column]]] = {}
+        """A table of the user -> its staging table, and the columns that the task has written there."""
+
+    async def extend(self, tables: Sequence[Sequence[str]]) -> None:
+        """Create or change the user's tables to hold their staged rows. `tables`: pairs of table and staging table."""
+        await self._ownership.refresh()
+        for name, staging in tables:
+            if staging and (table := await self._fitter.table(staging)) is not None:
+                written = self._ownership.get_columns(name, Claim.WROTE)
+                if columns := [
+                    column for field, column in by_name(self._db, table).items() if field in written
+                ]:
+                    await self._fitter.extend(name, columns, await self._ownership.find_fixed_columns(name))
+                    self._staged[name] = (staging, columns)
+
+    async def append(self, shards: Condition) -> None:
+        """Add the staged rows of some shards. `shards`: a query for their names."""
+        names = [*self._staged]
+        for name in await find_references(self._fitter, names) if len(names) > 1 else names:
+            await self._insert(name, shards, ())
+
+    async def replace(self, names: Sequence[str], shards: Condition, *, first: bool) -> None:
+        """Replace the rows of these tables by their staged rows, if any. `first`: the task's first published run."""
+        existing = [name for name in names if await self._fitter.table(name) is not None]
+        references = await find_references(self._fitter, existing)
+        merge_keys = {}
+        for name, keys in reversed(references.items()):
+            if first or not self._ownership.has(name, Claim.PUBLISHED):
+                await self._check_empty(name)
+            merge_keys[name] = await self._delete_replaced(name, keys, shards)
+        for name in references:
+            if name in self._staged:
+                await self._insert(name, shards, merge_keys[name])
+
+    async def sweep(self, names: Sequence[str], *, task: str, run: str, gone: Gone) -> None:
+        """Delete or mark the rows that earlier runs wrote and this run has not seen."""
+        noted_keys = {
+            name: table for name in names if (table := await self._fitter.table(keys_of(task, name)))
+        }
+        existing = [name for name in noted_keys if await self._fitter.table(name) is not None]
+        for name, references in reversed((await find_references(self._fitter, existing)).items()):
+            place, noted = self._fitter.place(name), self._fitter.place(keys_of(task, name))
+            key = [column.quoted for column in noted_keys[name].columns.values() if column.name != RUN]
+            same = " AND ".join(f"{noted}.{column} = {place}.{column}" for column in key)
+            old = f"{self._db.quoted(RUN)} <> {VALUE}"
+            where = f"EXISTS (SELECT 1 FROM {noted} WHERE {same} AND {old})"
+            if gone == "delete":
+                await delete_rows(self._db, place, references, Condition(where, (run,)))
+            else:
+                await self._db.run(*marking(self._db, place, where), run)
+            await self._db.run(f"DELETE FROM {noted} WHERE {old}", run)
+
+    async def _check_empty(self, name: str) -> None:
+        if await self._db.rows(f"SELECT 1 FROM {self._fitter.place(name)} LIMIT 1"):
+            raise Permanent(
+                f"table {name!r} of {self._db.where} has rows from elsewhere, which a full run would delete; "
+                "choose another table, or empty this one and retry",
+                code="table-taken",
+            )
+
+    async def _delete_replaced(
+        self, name: str, keys: Sequence[ForeignKey], shards: Condition
+    ) -> Sequence[str]:
+        """Delete the rows of earlier runs.
+
+        Rows that the run brings again stay and are updated in place, if other rows refer to them or if they have
+        columns of the user. Returns the key that identifies those rows; it is empty if all rows were deleted.
+        """
+        place, where = self._fitter.place(name), EVERY_ROW
+        key = await self._choose_merge_key(name, keys) if name in self._staged else ()
+        if key:
+            columns, same = await self._match_columns(name), []
+            for field in {*key, *(column for each in keys for column in each.referenced)} & {*columns}:
+                pair = (f"staged.{columns[field].quoted}", f"{place}.{self._db.quoted(field)}")
+                same.append(" = ".join(pair))
+                if columns[field].kind == "text":
+                    same.append(" = ".join(map(self._db.exact_text.format, pair)))
+            rows = self._select_staged(name, shards)
+            where = Condition(f"NOT EXISTS (SELECT 1 {rows} AND {' AND '.join(same)})", shards.values)
+        await delete_rows(self._db, place, keys, where)
+        return key
+
+    async def _choose_merge_key(self, name: str, keys: Sequence[ForeignKey]) -> Sequence[str]:
+        """Choose a unique key that the task writes, if rows should be updated in place.
+
+        With a second unique index, two rows could not swap their values in place. So only a reference justifies that.
+        """
+        table, rules = await self._fitter.table(name), await self._fitter.read_rules(name)
+        assert table is not None
+        own = self._ownership.get_columns(name, Claim.WROTE) | self._ownership.get_columns(
+            name, Claim.CREATED
+        )
+        has_others = any(self._db.folded(field) not in own for field in {*table.columns} - rules.generated)
+        if (has_others and rules.unique_indexes <= 1) or await find_referring_table(
+            self._db, keys, EVERY_ROW
+        ):
+            columns = await self._match_columns(name)
+            candidates = [table.key, *(index.columns for index in table.indexes if index.unique)]
+            return next((names for names in candidates if names and {*names} <= {*columns}), ())
+        return ()
+
+    async def _insert(self, name: str, shards: Condition, key: Sequence[str]) -> None:
+        """Copy the staged rows. With a `key`, update the rows that have it already."""
+        db, columns = self._db, await self._match_columns(name)
+        aliased = ", ".join(f"{column.quoted} AS _collect_{n}" for n, column in enumerate(columns.values()))
+        rows = f"SELECT * FROM (SELECT {aliased} {self._select_staged(name, shards)}) AS moved WHERE 1 = 1"
+        frozen = (await self._fitter.read_rules(name)).frozen
+        end = db.on_conflict([column for column in columns if column not in frozen], key) if key else ""
+        into = db.insert_into(self._fitter.place(name), ", ".join(map(db.quoted, columns)))
+        await db.run(f"{into} {rows} {end}", *shards.values)
+
+    async def _match_columns(self, name: str) -> Mapping[str, Column]:
+        """Map the names of the table's columns to the staged columns that fill them."""
+        table = await self._fitter.table(name)
+        assert table is not None
+        known = by_name(self._db, table)
+        return {known[self._db.folded(column.name)].name: column for column in self._staged[name][1]}
+
+    def _select_staged(self, name: str, shards: Condition) -> str:
+        staging = self._fitter.place(self._staged[name][0])
+        return f"FROM {staging} AS staged WHERE staged.{self._db.quoted(SHARD)} IN ({shards.text})"
