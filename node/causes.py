@@ -13,6 +13,14 @@ def common_part(error: str) -> str:
     return VARIES.sub("…", error).partition("; ")[0]
 
 
+def describe_dead_letters(count: int, ref: str) -> str:
+    """Say how many dead letters a task has, and how to deal with them. `ref`: its name or id."""
+    return (
+        f"{count:,} dead letter{'' if count == 1 else 's'}; `collect retry {ref} --dead-letters` delivers the records "
+        f"that were set aside, and `collect errors {ref} --discard` deletes them"
+    )
+
+
 def causes(errors: Iterable[ErrorEntry]) -> list[str]:
     groups: dict[tuple[str, str, bool], list[ErrorEntry]] = {}
     for entry in errors:

@@ -4,6 +4,7 @@ Instants are RFC 3339 strings in UTC. Durations and sizes in answers are numbers
 docstrings appear in /openapi.json, so they speak to API users.
 """
 
+from collections.abc import Collection
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -60,6 +61,8 @@ SinkTables = Annotated[
 
 TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled")
 TERMINAL = frozenset({"succeeded", "partial", "failed", "cancelled"})
+NO_NODE = "no node can run it"
+"""How the `reason` of a task begins while every node lacks something that the task needs."""
 SHARD_STATES = ("pending", "leased", "running", "succeeded", "failed", "cancelled")
 
 
@@ -375,7 +378,8 @@ class Task(msgspec.Struct, kw_only=True):
     """A task and its latest run. `reason`: why it is in this state. `warnings`: what its owner should know.
 
     `lag_s`: the age of a scheduled task's data, in seconds since its last good run began. `late_s`: seconds by which a
-    run is overdue.
+    run is overdue. `last_run`, `last_error`: the state and error of the last run that has ended, even while the
+    next one is running. `dead_letters`: how many dead letters of any run still wait to be replayed or discarded.
     """
 
     id: str
@@ -399,6 +403,17 @@ class Task(msgspec.Struct, kw_only=True):
     lag_s: float | None = None
     late_s: float | None = None
     pruned: Pruned | None = None
+    last_run: str | None = None
+    last_error: str | None = None
+    dead_letters: int = 0
+
+
+def is_selected(task: Task, action: str, states: Collection[str]) -> bool:
+    """Check whether an action on many tasks applies to a task that the filter `states` has listed.
+
+    The filter "failed" also lists scheduled tasks whose last run failed. Cleaning up failed tasks must not end them.
+    """
+    return action not in ("cancel", "delete") or not states or task.state in states
 
 
 class SubmitPlan(msgspec.Struct, kw_only=True):
@@ -585,6 +600,7 @@ class Node(msgspec.Struct, kw_only=True):
 class Concern(msgspec.Struct, kw_only=True):
     """Something that needs an operator. `id`: stays the same while it lasts. `since`: when the answering node first saw
     it. `effect`: what it means for the work. `remedy`: what to do. `failing`: tasks cannot continue because of it.
+    `tenant`: the owner of the tasks that it is about; null if it is about nodes.
     """
 
     id: str
@@ -593,6 +609,7 @@ class Concern(msgspec.Struct, kw_only=True):
     remedy: str = ""
     since: str | None = None
     failing: bool = False
+    tenant: str | None = None
 
 
 HealthState = Literal["good", "impaired", "failing"]
@@ -632,6 +649,7 @@ class TaskLag(msgspec.Struct, kw_only=True, order=True):
 class Cluster(msgspec.Struct, kw_only=True):
     """The mesh as the answering node sees it. `warnings`: the concerns of its health, as sentences.
 
+    `tasks`: how many are in each state. A scheduled task whose last run failed counts as `failed`.
     `tenant`: your token's tenant. If it is set, all numbers cover only this tenant.
     """
 

@@ -33,6 +33,7 @@ from node.runtime.locks import Locks
 from node.runtime.quotas import Quotas
 from node.runtime.settings import MeshSettings
 from node.runtime.task_counts import TaskCounts
+from node.schema import Concern
 from node.security.access_tokens import AccessTokens
 from node.security.commons import Commons
 from node.security.keyring import KeyRing
@@ -139,6 +140,10 @@ class Service:
 
     def warnings(self) -> Iterable[str]:
         """Sentences for `collect cluster`."""
+        return ()
+
+    def concerns(self, _tenant: str | None, /) -> Iterable[Concern]:
+        """What is wrong with the tasks of this tenant, or of all tenants, anywhere in the mesh."""
         return ()
 
     async def run(self) -> None:

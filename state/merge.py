@@ -244,11 +244,21 @@ def letters_of(task: TaskFacts, replay: str = "") -> list[tuple[str, Letter]]:
     A dead letter that was replayed successfully leaves the list when the replay is published. replay: a run to treat
     as published.
     """
-    runs = [run for name, run in task.runs.items() if run.cleared and (name == replay or _published(run))]
-    cleared = {i for run in runs for i in run.cleared} | task.erased
+    cleared = _cleared_letters(task, replay)
     letters = sorted(task.letters().items())
     latest = {i: name for (name, i), _ in letters}  # a retry finds them again
     return [(name, letter) for (name, i), letter in letters if i not in cleared and latest[i] == name]
+
+
+def listed_letter_ids(task: TaskFacts) -> set[str]:
+    """Return the ids of `letters_of`. This is much cheaper than listing the dead letters."""
+    stored = set[str]().union(*task.old_letters.values(), *(run.letters for run in task.runs.values()))
+    return stored - _cleared_letters(task, "") if stored else stored
+
+
+def _cleared_letters(task: TaskFacts, replay: str) -> set[str]:
+    runs = [run for name, run in task.runs.items() if run.cleared and (name == replay or _published(run))]
+    return {i for run in runs for i in run.cleared} | task.erased
 
 
 def _published(run: RunFacts) -> bool:

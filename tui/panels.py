@@ -27,6 +27,7 @@ COLOURS = {
     "leased": "cyan",
     "succeeded": "green",
     "late": "red",
+    "blocked": "red",
     "unusual": "yellow",
     "partial": "yellow",
     "paused": "magenta",

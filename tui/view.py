@@ -6,7 +6,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from node.schema import TASK_STATES, Band, Cluster, Node, Shard, Task
+from node.schema import NO_NODE, TASK_STATES, Band, Cluster, Node, Shard, Task
 
 Place = Literal["cluster", "nodes", "node", "task"]
 SORTS = ("state", "name", "rate", "progress", "priority")
@@ -119,7 +119,7 @@ class MemberRow(NamedTuple):
 
 
 class TaskRow(NamedTuple):
-    """`trouble`: a word for a problem that the state does not show: late, failed or unusual."""
+    """`trouble`: a word for a problem that the state does not show: late, failed, blocked or unusual."""
 
     id: str
     name: str
@@ -153,9 +153,12 @@ def header(snapshot: Snapshot, now: float) -> Header:
     nodes = cluster.nodes if cluster else []
     alive = sum(node.state == "alive" for node in nodes)
     sick = cluster is None or alive < sum(node.state != "left" for node in nodes) or not all_ready(nodes)
+    verdict = (
+        f", {cluster.health.state}" if cluster and cluster.health and cluster.health.state != "good" else ""
+    )
     return Header(
-        health=f"{alive}/{len(nodes)} nodes" if cluster else "no answer yet",
-        sick=sick,
+        health=f"{alive}/{len(nodes)} nodes{verdict}" if cluster else "no answer yet",
+        sick=sick or bool(verdict),
         tasks_per_s=number(cluster.tasks_per_s if cluster else 0),
         records_per_s=number(cluster.records_per_s if cluster else 0),
         backlog=number(cluster.backlog if cluster else 0),
@@ -260,13 +263,14 @@ def lines(snapshot: Snapshot, page: Page) -> tuple[str, ...]:
 
 def _texts(task: Task, names: dict[str, str]) -> tuple[str, ...]:
     steward = names.get(task.steward or "", task.steward or "")
-    return (task.id.lower(), (task.name or "").lower(), task.tenant.lower(), task.state, steward.lower())
+    states = f"{task.state} failed" if _is_failing(task) else task.state
+    return (task.id.lower(), (task.name or "").lower(), task.tenant.lower(), states, steward.lower())
 
 
 def _order(task: Task, sort: str) -> tuple[Any, ...]:
     run = task.run
     first: Any = {
-        "state": [task.state not in states for states in RANKS],
+        "state": [("failed" if _is_failing(task) else task.state) not in states for states in RANKS],
         "name": task.name or task.id,
         "rate": -((run.rate if run else 0) or 0),
         "progress": -((run.progress if run else 0) or 0),
@@ -279,6 +283,7 @@ def _order(task: Task, sort: str) -> tuple[Any, ...]:
 
 def task_row(task: Task, names: dict[str, str]) -> TaskRow:
     run = task.run
+    letters = f"dead letters: {task.dead_letters:,}" if task.dead_letters else ""
     return TaskRow(
         id=task.id,
         name=task.name or task.id,
@@ -290,15 +295,24 @@ def task_row(task: Task, names: dict[str, str]) -> TaskRow:
         rate=f"{number(run.rate)}/s" if run and run.rate is not None and not run.finished_at else "-",
         eta=duration(run.eta_s) if run and run.eta_s is not None else "-",
         steward=names.get(task.steward or "", task.steward or "-"),
-        note=_remark(task) or task.reason or (run.error if run and run.error else "") or "",
+        note="; ".join(filter(None, (letters, _remark(task) or task.reason or (run.error if run else None)))),
         trouble=_trouble(task),
     )
 
 
 def _trouble(task: Task) -> str:
+    if _is_failing(task):
+        return "failed"
+    if (task.reason or "").startswith(NO_NODE):
+        return "blocked"
     if task.state != "scheduled" or task.run is None:
         return "late" if task.late_s else ""
-    return "failed" if task.run.state == "failed" else "unusual" if task.run.anomalies else ""
+    return "unusual" if task.run.anomalies else ""
+
+
+def _is_failing(task: Task) -> bool:
+    """Check whether the task has a schedule that is in force, and its last run failed."""
+    return task.next_run_at is not None and task.last_run == "failed"
 
 
 def _remark(task: Task) -> str:

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from cyclopts import Parameter
 
-from node.cli.control import Yes, confirm
+from node.cli.control import Yes
 from node.cli.failures import OK, USAGE, Failure, clean, refusal, refusal_code
 from node.cli.plan import change_lines
-from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, exit_code
+from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, confirm, exit_code
 from node.cli.spec_files import read_specs
 from node.problems import invalid
 from node.schema import TERMINAL, Limits, Retry, Task

@@ -15,9 +15,9 @@ from cyclopts import Parameter
 
 from node.cli.failures import FAILED, OK, USAGE, Failure, problem_text, refusal_code
 from node.cli.output import Format, table
-from node.cli.session import DEFAULT, Endpoint, Flag, Ids, Many, Output, call, exit_code, seconds_of
+from node.cli.session import DEFAULT, Endpoint, Flag, Ids, Many, Output, call, confirm, exit_code, seconds_of
 from node.cli.show import Ending, emit_tasks, task_line
-from node.schema import Task
+from node.schema import Task, is_selected
 from state.portions import in_portions
 
 if TYPE_CHECKING:
@@ -198,14 +198,6 @@ def _act(ids: tuple[str, ...], selection: Selection, request: Request) -> int:
     return _matching(selection, request)
 
 
-def confirm(question: str) -> None:
-    """Ask on the terminal and end the command unless the answer is yes. Without a terminal, --yes is required."""
-    if not sys.stdin.isatty():
-        raise Failure(f"{question} there is no terminal to ask on; add --yes to confirm", USAGE)
-    if input(f"{question} [y/N] ").strip().lower() not in ("y", "yes"):
-        raise Failure("nothing was changed")
-
-
 def _each(ids: tuple[str, ...], request: Request) -> int:
     """Send one request per id. A refusal is reported and does not stop the others."""
 
@@ -266,7 +258,8 @@ def _matching(selection: Selection, request: Request) -> int:
     }
     if not selection.yes:
         page = call(endpoint, lambda client: client.tasks(**filters, limit=1000))
-        if not page.items:
+        page.items = [task for task in page.items if is_selected(task, action, selection.state)]
+        if not (page.items or page.next):
             print("no task matches")
             return OK
         print(table([task_line(task) for task in page.items[:PREVIEW]]))

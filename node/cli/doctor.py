@@ -10,7 +10,7 @@ from node.address import is_loopback
 from node.cli.failures import FAILED, OK, UNREACHABLE, clean
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Output, call
-from node.schema import Diagnosis
+from node.schema import NO_NODE, Concern, Diagnosis
 
 if TYPE_CHECKING:
     from node.client.client import Client
@@ -48,13 +48,20 @@ async def _examine(client: "Client") -> list[Diagnosis]:
         return [
             Diagnosis(check="connection", state="problem", what=what, remedy=remedy) for what, remedy in tried
         ]
-    mesh = [
-        Diagnosis(
-            check="mesh", state="problem" if each.failing else "warning", what=each.what, remedy=each.remedy
-        )
-        for each in (health.concerns if health else ())
-    ] or [Diagnosis(check="mesh", state="good", what="all nodes work")]
+    mesh = list(map(_diagnose_concern, health.concerns if health else ()))
+    mesh = mesh or [Diagnosis(check="mesh", state="good", what="all nodes work")]
     return mesh + await client.request("GET", "/v1/doctor", list[Diagnosis])
+
+
+def _diagnose_concern(concern: Concern) -> Diagnosis:
+    """A failed run is only a warning here, because it does not mean that the mesh or its hosts are set up wrongly."""
+    is_problem = concern.failing and (concern.tenant is None or NO_NODE in concern.what)
+    return Diagnosis(
+        check="tasks" if concern.tenant else "mesh",
+        state="problem" if is_problem else "warning",
+        what=concern.what,
+        remedy=concern.remedy,
+    )
 
 
 def _connect(url: str, reason: str) -> tuple[str, str]:

@@ -28,9 +28,14 @@ ADVICE = {
 
 
 class Report(msgspec.Struct, kw_only=True):
-    """Times are seconds. `usual`: the median of the other runs that succeeded. `stages`: the sums over all shards."""
+    """Times are seconds. `usual`: the median of the other runs that succeeded. `stages`: the sums over all shards.
+
+    `last_error`: why the last run of the task failed, whichever run the report is about. `dead_letters`: of all runs.
+    """
 
     task: str
+    last_error: str | None
+    dead_letters: int
     run: Run
     waited: float | None
     took: float | None
@@ -86,6 +91,8 @@ async def _gather(client: "Client", ref: str, wanted: str | None, tenant: str | 
     earlier = Counter(each.error for each in others if each.error).most_common()
     return Report(
         task=task.name or task.id,
+        last_error=task.last_error,
+        dead_letters=task.dead_letters,
         run=run,
         waited=_between(run.scheduled_at, run.started_at),
         took=_between(run.started_at, run.finished_at or task.as_of),
@@ -129,6 +136,8 @@ def _sections(found: Report) -> Iterable[str]:
     yield facts(
         {
             "task": found.task,
+            "failing": found.last_error,
+            "dead letters": found.dead_letters or None,
             "run": f"{found.run.id}, {found.run.state}",
             "records": f"{records.read:,} read, {records.written:,} written, {records.dead:,} set aside",
             **{name: f"{seconds:,.1f} s" for name, seconds in times.items() if seconds is not None},

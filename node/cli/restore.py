@@ -12,10 +12,9 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 import msgspec
 
 from node.backup.schema import MAX_HISTORIES, MAX_HISTORY, Import, Imported, SharedRecords, TaskHistory
-from node.cli.control import confirm
 from node.cli.failures import OK, PARTLY, USAGE, Failure, clean
 from node.cli.output import facts
-from node.cli.session import DEFAULT, Endpoint, Flag, Many, call
+from node.cli.session import DEFAULT, Endpoint, Flag, Many, call, confirm
 from node.clock import wall_ms
 
 if TYPE_CHECKING:

@@ -4,10 +4,9 @@ from typing import Any
 
 import msgspec
 
-from node.cli.control import confirm
 from node.cli.failures import OK, PARTLY, USAGE, Failure
 from node.cli.output import emit
-from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
+from node.cli.session import DEFAULT, Endpoint, Flag, Output, call, confirm
 from node.schema import Deletion
 
 LONGEST = 6 * 3600.0

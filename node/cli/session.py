@@ -1,6 +1,7 @@
 """What all commands share: the options that choose a node, and the call to it."""
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -91,3 +92,11 @@ def exit_code(failures: Sequence[object], total: int) -> int:
         return PARTLY
     invalid = all(isinstance(failure, Failure) and failure.code == USAGE for failure in failures)
     return USAGE if invalid else FAILED
+
+
+def confirm(question: str) -> None:
+    """Ask on the terminal and end the command unless the answer is yes. Without a terminal, --yes is required."""
+    if not sys.stdin.isatty():
+        raise Failure(f"{question} there is no terminal to ask on; add --yes to confirm", USAGE)
+    if input(f"{question} [y/N] ").strip().lower() not in ("y", "yes"):
+        raise Failure("nothing was changed")

@@ -10,8 +10,8 @@ from cyclopts import Parameter
 from node.causes import causes
 from node.cli.failures import OK, USAGE, Failure, clean
 from node.cli.output import colourful, emit, facts, table
-from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, Ref, Tenant, call
-from node.schema import Band, Run, Task, TaskPage
+from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, Ref, Tenant, call, confirm
+from node.schema import NO_NODE, Band, Run, Task, TaskPage
 from node.spec.units import duration_text
 
 if TYPE_CHECKING:
@@ -46,11 +46,11 @@ def list_tasks(
         collect list --state running --sort -rate
 
     Args:
-        state: Only tasks in this state. Repeat it for several states.
+        state: Only tasks in this state. Repeat it for several states. `failed` includes scheduled tasks whose last
+            run failed.
         tenant: Only tasks of this tenant.
         name: Only tasks with this name. * stands for any text, as in 'feed-*'.
-        last_run: Only tasks whose last run ended like this. It finds scheduled tasks as well: their state is
-            `scheduled`, however their last run ended.
+        last_run: Only tasks whose last run ended like this, whatever their state is now.
         sort: Sort by name, state, priority, created, updated, next, records, lag, progress or rate. A minus before
             the word reverses the order.
         limit: Show at most this many tasks; 0 shows all.
@@ -193,6 +193,8 @@ def errors(
     /,
     *,
     dead_letters: Flag = False,
+    discard: Flag = False,
+    yes: Flag = False,
     tenant: Tenant = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
@@ -207,7 +209,11 @@ def errors(
     Args:
         dead_letters: Print the rejected records, one JSON object per line. Edit them and replay them with
             `collect retry --file`.
+        discard: Delete all dead letters of the task without delivering them. This resolves their alert.
+        yes: Do not ask before discarding.
     """
+    if discard:
+        return _discard_letters(ref, tenant, endpoint, yes=yes)
     if dead_letters:
         return _print_letters(ref, tenant, output, endpoint)
     found = call(endpoint, lambda client: client.errors(ref, tenant=tenant))
@@ -215,6 +221,17 @@ def errors(
         print("\n".join(map(clean, causes(found))) or "no errors")
     else:
         emit(found, [_error_row(msgspec.to_builtins(entry)) for entry in found], output)
+    return OK
+
+
+def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, yes: bool) -> int:
+    task = call(endpoint, lambda client: client.task(ref, tenant=tenant))
+    if task.dead_letters and not yes:
+        confirm(
+            f"delete the {task.dead_letters:,} dead letters of {ref}? Their records will never be delivered."
+        )
+    call(endpoint, lambda client: client.discard_dead_letters(task.id))
+    print(f"dead letters discarded: {task.dead_letters:,}")
     return OK
 
 
@@ -249,10 +266,12 @@ def task_line(task: Task) -> dict[str, Any]:
         "task": task.name or task.id,
         "tenant": None if task.tenant == "default" else task.tenant,
         "state": task.state,
-        "last run": task.run.state if scheduled and task.run else None,
+        "last run": task.last_run if scheduled else None,
         "progress": percent(task.run),
         "records": task.run.records.written if task.run else None,
+        "dead letters": task.dead_letters or None,
         "next run": task.next_run_at and f"{task.next_run_at[:16]}Z",
+        "note": NO_NODE if (task.reason or "").startswith(NO_NODE) else None,
     }
 
 
@@ -269,6 +288,8 @@ def task_row(task: Task) -> dict[str, Any]:
         "records": run.records.written if run else None,
         "steward": task.steward,
         "next_run": task.next_run_at,
+        "last_run": task.last_run,
+        "dead_letters": task.dead_letters,
     }
 
 
@@ -285,6 +306,8 @@ def task_text(task: Task, names: Names) -> str:
         "tenant": task.tenant,
         "state": task.state,
         "reason": task.reason,
+        "last run": task.last_run if run and not run.finished_at else None,
+        "dead letters": task.dead_letters or None,
         "mode": task.mode,
         "priority": str(task.priority),
         "steward": names.get(task.steward or "", task.steward),

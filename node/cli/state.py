@@ -7,10 +7,10 @@ from typing import Any
 
 import msgspec
 
-from node.cli.control import Yes, confirm
+from node.cli.control import Yes
 from node.cli.failures import OK, USAGE, Failure
 from node.cli.output import emit
-from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call
+from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, confirm
 from node.client.tokens import folder
 from node.schema import Coverage, Task
 

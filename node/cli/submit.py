@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 
 from node.cli.change import known, tasks_of
-from node.cli.control import Yes, confirm
+from node.cli.control import Yes
 from node.cli.failures import OK, PARTLY, USAGE, Failure, clean, refusal
 from node.cli.output import emit
 from node.cli.plan import show_plans
-from node.cli.session import DEFAULT, Endpoint, Flag, Output, call, exit_code
+from node.cli.session import DEFAULT, Endpoint, Flag, Output, call, confirm, exit_code
 from node.cli.show import emit_tasks
 from node.cli.spec_files import read_specs
 from node.cli.watch import follow

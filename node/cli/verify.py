@@ -18,6 +18,9 @@ def verify(
 ) -> int:
     """Compare the logs, replicas and published files of the whole mesh, and repair differences.
 
+    Only sinks that are folders are read. Others, such as S3, SQL and MongoDB, are listed as not checked, and so are
+    nodes that cannot be reached.
+
     Exit codes: 0 no differences or all repaired, 1 differences remain, 3 something could not be checked. For
     example:
 
@@ -42,6 +45,8 @@ def verify(
             {finding.remedy for finding in findings if finding.remedy and not finding.repaired}
         ):
             print(f"remedy: {remedy}")
+        if summary.parts and not deep:
+            print("note: only the sizes of published files were compared; --deep checks their content")
         print(_summary_line(summary))
     else:
         emit({"findings": findings, "summary": summary} if output == "json" else findings, rows, output)

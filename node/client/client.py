@@ -166,6 +166,10 @@ class Client(Connection):
         query: Filter = {"tenant": tenant, "cursor": cursor, "limit": limit}
         return await self.request("GET", _path(ref, "dead-letters"), DeadLetterPage, query=query)
 
+    async def discard_dead_letters(self, ref: str, *, tenant: str | None = None) -> Task:
+        """Delete all dead letters of the task without delivering them."""
+        return await self.request("DELETE", _path(ref, "dead-letters"), Task, query={"tenant": tenant})
+
     async def why(self, ref: str, *, tenant: str | None = None) -> Why:
         return await self.request("GET", _path(ref, "why"), Why, query={"tenant": tenant})
 

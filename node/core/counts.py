@@ -55,13 +55,14 @@ def _count_batch(
     for index in special:
         reader = TaskReader(core, TaskId(slot, name, index), core.table.wall_ms)
         if not reader.desired.deleted:
-            into[entry.tenant, reader.state()[0]] += 1
+            into[entry.tenant, reader.counted_state()] += 1
     return len(special)
 
 
 class BatchEnd(NamedTuple):
     """A batch whose tasks have all ended. `lasting`: it holds a named task, which never expires. `states`: number of
-    tasks by state.
+    tasks by state. The key "partial" is present, possibly with 0, if a task still has dead letters. So alerts find
+    such a batch in the archive without opening the others.
     """
 
     ended_ms: int
@@ -92,6 +93,8 @@ def batch_end(core: Core, slot: int, name: str) -> BatchEnd | None:
         if not reader.desired.deleted:
             states[state] = states.get(state, 0) + 1
             lasting |= entry.name is not None
+            if merge.listed_letter_ids(reader.facts):
+                states.setdefault("partial", 0)
     return BatchEnd(max(ended), lasting or (entry.name is not None and bool(plain)), states)
 
 

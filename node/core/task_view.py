@@ -40,6 +40,8 @@ from state.merge import Desired, Request
 from state.summaries import is_past
 
 NO_FACTS, NO_RUN = TaskFacts(), RunFacts()
+FAILING = "failing"
+"""How a scheduled task is counted after a failed run. Users see it among the failed tasks, but it has not ended."""
 
 
 def records_of(totals: Totals) -> Records:
@@ -142,6 +144,12 @@ class TaskReader:
         """How the last run ended; None if none has."""
         ended = self._last_end()
         return ended[0] if ended else None
+
+    def counted_state(self) -> str:
+        """Return the state, or `FAILING` if the schedule is in force and the last run failed."""
+        state = self.state()[0]
+        failing = state != "paused" and self.work.scheduled and self.last_run_state() == "failed"
+        return FAILING if failing else state
 
     def _last_end(self) -> tuple[str, str | None] | None:
         return next(filter(None, map(self._end, reversed(self._names()))), None)
@@ -270,7 +278,9 @@ class TaskReader:
 
     def task(self) -> Task:
         state, reason = self.state()
+        reason = blocking_reason(self.core, self.work) or reason
         spec = self.effective.spec
+        last_run, last_error = self._last_end() or (None, None)
         run = self.current_run()
         forecast = self._forecast(run)
         if run and self.live_run and forecast and forecast.ends_in:
@@ -285,6 +295,9 @@ class TaskReader:
             priority=self.effective.priority,
             state=state,
             reason=reason,
+            last_run=last_run,
+            last_error=last_error,
+            dead_letters=len(merge.listed_letter_ids(self.facts)),
             revision=self.desired.revision,
             created_at=instant(self.entry.created_ms),
             updated_at=instant(updated),
@@ -443,6 +456,15 @@ def time_left(progress: float | None, read: int, rate: float | None) -> float | 
     if not progress or progress >= 1.0 or not rate:
         return None
     return round(read * (1.0 - progress) / progress / rate, 1)
+
+
+def blocking_reason(core: Core, work: LiveTask) -> str | None:
+    """Say why no node can run the task, now or at its next scheduled time. Only its steward knows."""
+    if work.id.slot not in core.table.mine or work.desired.paused or work.desired.deleted or work.jobs:
+        return None
+    if not core.table.may_run(work) or not (work.scheduled or work.run or work.next_request()):
+        return None
+    return core.steward.leasing.explain_no_node(work.needs)
 
 
 def waiting_reason(core: Core, work: LiveTask) -> str | None:

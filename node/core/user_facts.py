@@ -10,12 +10,12 @@ from typing import Any
 import msgspec
 
 from node.spec.schedule import instant_name
-from sharding.ids import batch_name, ids_in
+from sharding.ids import TaskId, batch_name, ids_in
 from sharding.slots import GROUP_LINES, SLOTS, group_digest, slot_in, slot_of, task_digest
 from state import facts as model
-from state.entries import Batch
+from state.entries import Batch, TaskFacts
 from state.envelope import Writer
-from state.facts import Fact, Part, Wish
+from state.facts import Cleared, Fact, Part, Wish
 from state.ledger import CHUNK_BYTES, Ledger
 from state.portions import in_portions
 
@@ -106,6 +106,21 @@ def wish(
     known = (w.revision for index in indices if index in tasks for w in tasks[index].wishes)
     fact = Wish(1 + max(known, default=0), kind, now_ms, indices, by, arguments or {}, run)
     return (batch, model.key_of("w", batch, wish_name(kind, key, indices), writer), fact)
+
+
+def erase_letters(
+    task: TaskId, facts: TaskFacts, ids: Iterable[str], *, writer: Writer, key: str
+) -> list[FactOf]:
+    """Return the facts that take these dead letters off the list and delete their records. `key`: a unique word."""
+    run = max(facts.runs, default=model.FIRST_RUN)
+    return [
+        (
+            task.batch,
+            model.key_of("x", task.batch, task.place, run, writer, f"{key}-{number}"),
+            Cleared(chunk, erased=True),
+        )
+        for number, chunk in enumerate(in_portions(sorted(ids), len, CHUNK_BYTES))
+    ]
 
 
 def wish_name(kind: str, key: str, indices: list[int]) -> str:

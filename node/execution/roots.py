@@ -4,6 +4,7 @@ A folder is declared as `[roots.NAME]` in node.toml. A task names a path as `roo
 """
 
 import contextlib
+import fcntl
 import hashlib
 import os
 import re
@@ -12,13 +13,18 @@ import stat
 import uuid
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
+
+from structlog import get_logger
 
 from plugins.api import Permanent
 from plugins.tree import RESERVED, Tree, of_a_node
+from state.storage.durable import sync_folder
 
 if TYPE_CHECKING:
     from node.config.config import Config
+
+log = get_logger(__name__)
 
 DEFAULT = "default"
 _ROOTED = re.compile(r"([A-Za-z0-9_-]+):(.*)", re.DOTALL)
@@ -26,6 +32,8 @@ _MACHINE_ID = Path("/etc/machine-id")
 
 
 MARKER = ".collect-root"
+UNMARKED = "shared"
+"""The fingerprint of a shared root in which no marker can be created."""
 
 
 class FolderRoots:
@@ -128,28 +136,64 @@ def fingerprint(path: Path) -> str:
     return hashlib.blake2b("\0".join(parts).encode(), digest_size=16).hexdigest()
 
 
-def shared_fingerprint(path: Path) -> str:
+def shared_fingerprint(path: Path, previous: str = "") -> str:
     """Identify a folder that is declared `shared` on several hosts, by the id in its marker file.
 
     The first node writes the marker. A host that has not mounted the share sees another marker, or none. If
     nobody can write to the folder, the declaration alone counts.
+
+    A damaged marker is repaired with `previous`, the id that this node read from it last, because existing tasks
+    refer to the folder by that id. Raises OSError if the marker can be neither read nor repaired.
     """
     marker = path / MARKER
     try:
-        return marker.read_text().strip()
+        content = marker.read_bytes()
     except FileNotFoundError:
-        pass
-    temporary = path / f"{MARKER}.{secrets.token_hex(8)}"
+        try:
+            _create_marker(marker)
+        except OSError:
+            return UNMARKED
+        content = marker.read_bytes()
+    return _parse_marker(content) or _repair_marker(marker, previous or secrets.token_hex(16))
+
+
+def _parse_marker(content: bytes) -> str:
+    """Return the id, or "" if the marker is damaged. A power cut can leave a file empty or filled with zeros."""
+    text = content.decode(errors="surrogateescape").strip()
+    return text if text.isprintable() else ""
+
+
+def _create_marker(marker: Path) -> None:
+    """Write a new id durably, unless another node creates the marker first."""
+    temporary = marker.with_name(f"{MARKER}.{secrets.token_hex(8)}")
     try:
-        temporary.write_text(secrets.token_hex(16) + "\n")
+        with temporary.open("wb") as file:
+            _write_id(file, secrets.token_hex(16))
         with contextlib.suppress(FileExistsError):
             os.link(temporary, marker)
-        return marker.read_text().strip()
-    except OSError:
-        return "shared"
     finally:
-        with contextlib.suppress(OSError):
-            temporary.unlink()
+        temporary.unlink(missing_ok=True)
+    with contextlib.suppress(OSError):  # some network file systems cannot sync a folder
+        sync_folder(marker.parent)
+
+
+def _repair_marker(marker: Path, root_id: str) -> str:
+    """Write the id in place and under a lock, so that nodes that start together all end up with the same id."""
+    with os.fdopen(os.open(marker, os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        if repaired := _parse_marker(file.read()):
+            return repaired
+        file.seek(0)
+        file.truncate()
+        _write_id(file, root_id)
+    log.warning("the marker of a shared root was empty or damaged, and has been repaired", file=str(marker))
+    return root_id
+
+
+def _write_id(file: BinaryIO, root_id: str) -> None:
+    file.write(f"{root_id}\n".encode())
+    file.flush()
+    os.fsync(file.fileno())
 
 
 def _machine() -> str:

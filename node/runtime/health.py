@@ -6,6 +6,7 @@ without a cause. A node that cannot use its disk always steps back. A node that 
 other nodes are fit: if all are slow, the work stays where it is.
 """
 
+import asyncio
 import contextlib
 import functools
 import os
@@ -26,7 +27,7 @@ from node.core.machine import Core
 from node.core.protocol import messages
 from node.core.scheduling.eligibility import PROGRAM
 from node.execution.programs import executables
-from node.execution.roots import FolderRoots, fingerprint, shared_fingerprint
+from node.execution.roots import MARKER, UNMARKED, FolderRoots, fingerprint, shared_fingerprint
 from node.execution.secrets import Secrets
 from node.files import FORMAT, DataDirectory
 from node.problems import refuse
@@ -36,6 +37,7 @@ from node.security.keys import BadKey, raise_boot
 from node.spec.model import SpecContext
 from plugins.registry import Registry
 from sharding.slots import region_of
+from state.storage.durable import replace_file
 
 CLEAR = 2.0
 """Seconds without a cause until the node takes slots again. A shorter time moves slots back and forth when a fault
@@ -133,6 +135,7 @@ READY_AFTER = 5.0
 class NodeHealth:
     """`url`: the URL of this node's API. `members`: how many nodes the roster names. `compared`: whether this node has
     compared its state with its peers since it started. `roots`: name -> (shared, fingerprint) of this node's folders.
+    `root_errors`: name -> why the node cannot use this root. The fingerprint of such a root is empty.
     """
 
     def __init__(
@@ -151,8 +154,9 @@ class NodeHealth:
         self._config, self._version, self._url = config, version, url
         self._registry, self._roots, self._secrets = registry, roots, secrets
         self._core, self._driver, self._data, self._members = driver.core, driver, data, members
+        self.root_errors: dict[str, str] = {}
         self.roots = {
-            name: (True, shared_fingerprint(folder))
+            name: (True, self._identify_shared_root(name))
             if config.roots[name].shared
             else (False, fingerprint(folder))
             for name, folder in roots.folders().items()
@@ -163,6 +167,45 @@ class NodeHealth:
         self.loop_lag = 0.0
         """The event loop's worst delay in the last `Lateness.WINDOW` seconds, in seconds."""
         self._fitness, self._lateness = Fitness(), Lateness(CHECK_EVERY)
+
+    # ---- shared roots
+
+    def _identify_shared_root(self, name: str) -> str:
+        """Return the fingerprint of a shared root, or "" if the node must drop the root.
+
+        The data directory keeps a copy of the id, from which a damaged marker is repaired.
+        """
+        folder, copy, previous = self._roots.folders()[name], self._data.path / "roots" / name, ""
+        with contextlib.suppress(OSError, ValueError):
+            previous = copy.read_text()
+        try:
+            root_id = shared_fingerprint(folder, previous)
+        except OSError as error:
+            cause = f"its marker file {MARKER} cannot be read or repaired: {error.strerror}"
+            if self.root_errors.get(name) != cause:
+                log.error("this node cannot use a root", root=name, folder=str(folder), cause=cause)
+            self.root_errors = self.root_errors | {name: cause}
+            return ""
+        if previous and root_id != previous:
+            log.warning(
+                "a shared root has a new id; check that the share is mounted", root=name, folder=str(folder)
+            )
+        if root_id not in (previous, UNMARKED):
+            with contextlib.suppress(
+                OSError
+            ):  # a full disk must not stop the node; the next start tries again
+                replace_file(copy, root_id.encode())
+        return root_id
+
+    async def recover_roots(self) -> None:
+        """Try the dropped roots again. This happens in a thread, because a network share may hang."""
+        for name in list(self.root_errors):
+            if root_id := await asyncio.to_thread(self._identify_shared_root, name):
+                self.roots = self.roots | {name: (True, root_id)}
+                self.root_errors = {
+                    other: cause for other, cause in self.root_errors.items() if other != name
+                }
+                log.info("this node can use a root again", root=name)
 
     # ---- what it reports
 
@@ -185,6 +228,7 @@ class NodeHealth:
                 {region_of(at) for at, ledger in self._core.replicator.ledgers.items() if ledger.heads}
             ),
             bindings=self._secrets.bindings(),
+            root_errors=self.root_errors,
         )
 
     def spec_context(self) -> SpecContext:

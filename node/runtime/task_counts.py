@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from node.clock import boottime
 from node.core.counts import counting
 from node.core.machine import Core
+from node.core.task_view import FAILING
 
 COUNT_EVERY = 0.3
 """Seconds for which a count of all tasks is valid. Bulk tasks are counted by bitmap, special ones one by one."""
@@ -38,6 +39,13 @@ class TaskCounts:
                 counted.result()
         assert self._counts is not None
         return self._counts
+
+    async def read_for_users(self) -> Counter[tuple[str, str]]:
+        """Like `read`, but scheduled tasks whose last run failed count as "failed"."""
+        counts = Counter[tuple[str, str]]()
+        for (tenant, state), number in (await self.read()).items():
+            counts[tenant, "failed" if state == FAILING else state] += number
+        return counts
 
     async def _count_all(self) -> None:
         counts, began, looked = Counter[tuple[str, str]](), boottime(), 0

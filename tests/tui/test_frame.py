@@ -109,6 +109,8 @@ def test_a_long_name_hides_no_number_and_no_failure_on_a_small_screen() -> None:
         "shop",
         "scheduled",
         run=Run(id="r", state="failed", records=Records(), shards={}, error="no such file"),
+        last_run="failed",
+        next_run_at="2030-01-01T00:00:00Z",
     )
     lines = draw(snapshot(tasks=(task("long-" * 12 + "end"), failed)), Looking(cursor=1), width=80, height=24)
     words = " ".join(" ".join(lines).split())

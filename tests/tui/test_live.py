@@ -93,8 +93,8 @@ def test_several_meshes_in_one_view(node: RunningNode, tmp_path: Path) -> None:
 
     both = shown("--also", "prod")
     assert (both.returncode, both.stderr) == (0, "")
-    assert both.stdout.count("1 lab: 1/1 nodes, 1 warnings") == 2
-    assert both.stdout.count("2 prod: 1/1 nodes, 1 warnings") == 2
+    assert both.stdout.count("1 lab: 1/1 nodes, impaired, 1 warnings") == 2
+    assert both.stdout.count("2 prod: 1/1 nodes, impaired, 1 warnings") == 2
     every = shown("--all")
     assert every.returncode == 4, "one does not answer"
     assert every.stderr.startswith("away: no node answers")
@@ -202,7 +202,7 @@ async def test_a_glance_leaves_what_is_known_of_tasks(tmp_path: Path) -> None:
             clock.now = 110.0
             await watcher.glance()
             found = tab(2, watcher.name, watcher.snapshot, clock.now, here=False)
-            assert found == ("2 lab: 1/1 nodes, 2 warnings", True, False)
+            assert found == ("2 lab: 1/1 nodes, impaired, 2 warnings", True, False)
 
 
 async def test_drill_and_control(node: RunningNode) -> None:

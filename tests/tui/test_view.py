@@ -2,6 +2,7 @@
 
 import pytest
 
+from node.schema import MeshHealth
 from tests.tui.shapes import cluster, node, shard, snapshot, task
 from tui import view
 from tui.view import Looking, Snapshot
@@ -30,6 +31,14 @@ def test_header_before_the_first_answer() -> None:
 def test_a_mesh_that_a_node_left_is_not_sick() -> None:
     nodes = [node("n1"), node("n2", state="left")]
     assert not view.header(snapshot(cluster=cluster(nodes=nodes)), now=100.0).sick
+
+
+def test_failing_tasks_show_although_all_nodes_are_alive() -> None:
+    health = MeshHealth(state="failing", summary="")
+    feed = task("feed", "running", last_run="failed", next_run_at="2030-01-01T00:00:00Z")
+    seen = snapshot(cluster=cluster(nodes=[node("n1")], health=health), tasks=(task("fine"), feed))
+    assert view.header(seen, now=100.0)[:2] == ("1/1 nodes, failing", True)
+    assert [row.trouble for row in view.tasks(seen, Looking(filter="failed"))] == ["failed"]
 
 
 def test_members_by_name_with_what_is_wrong() -> None:

@@ -40,6 +40,7 @@ class NodeFacts(Message, frozen=True, array_like=True, tag="Facts"):
 
     `holds`: the regions whose tasks it stores. `roots`: name -> (shared, fingerprint). `plugins`: "kind:name" ->
     version. `load`: see `node.schema.Node.load`. `bindings`: secret -> the only hosts that it may go to.
+    `root_errors`: root -> why the node cannot use it.
     """
 
     name: str
@@ -56,6 +57,7 @@ class NodeFacts(Message, frozen=True, array_like=True, tag="Facts"):
     holds: list[Annotated[str, msgspec.Meta(pattern=REGION.pattern)]] = []
     bindings: dict[str, tuple[str, ...]] = {}
     collects: bool = True
+    root_errors: dict[str, str] = {}
 
 
 class Lease(Message, frozen=True, array_like=True):

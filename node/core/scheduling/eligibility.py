@@ -57,7 +57,8 @@ def root_refusals(node: NodeId, facts: NodeFacts, needs: Needs) -> list[str]:
     for name, wanted in sorted(needs.roots.items()):
         shared, fingerprint = facts.roots.get(name, (False, ""))
         if not fingerprint:
-            reasons.append(f"has no root {name}")
+            cause = facts.root_errors.get(name)
+            reasons.append(f"has no root {name}" + (f" ({cause})" if cause else ""))
         elif fingerprint != wanted and node != needs.origin:
             remedy = (
                 "mount the share there"

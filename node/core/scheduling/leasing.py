@@ -15,6 +15,7 @@ from node.core.scheduling.run_start import job_of, prepare
 from node.core.scheduling.speeds import Speeds
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, WorkKey, needs_of
+from node.schema import NO_NODE
 from node.spec import effective
 from sharding.ids import TaskId, ids_in, parse
 from sharding.ownership import Token
@@ -146,6 +147,23 @@ class Leasing:
             + refusals(node, facts, needs, self.table.region, drained=node in drained)
             for node, facts in sorted(self.facts.items())
         }
+
+    def explain_no_node(self, needs: Needs) -> str | None:
+        """Say why no node can run a task with these needs. Returns None if a node can."""
+        live, region = self.table.ownership.live(), self.table.region
+        able = (
+            node in live and not refusals(node, facts, needs, region) for node, facts in self.facts.items()
+        )
+        if not self.facts or any(able):
+            return None
+        names: dict[str, list[str]] = {}
+        for node, reasons in self.refusals(needs).items():
+            names.setdefault(" and ".join(reasons), []).append(self.facts[node].name)
+        clauses = [
+            f"node {min(nodes)}{f' (and {len(nodes) - 1} more)' if len(nodes) > 1 else ''} {reasons}"
+            for reasons, nodes in sorted(names.items())
+        ]
+        return f"{NO_NODE}: {', and '.join(clauses)}"
 
     def _credit_of(self, node: NodeId) -> Credit:
         if node in self.facts and not self.facts[node].collects:

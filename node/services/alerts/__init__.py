@@ -3,6 +3,7 @@
     settings   receivers, rules and waiting times
     symptoms   what is wrong with one task; groups of symptoms with one cause
     scan       looks at the tasks that this node stewards
+    stalls     finds tasks that no node can run, and runs that make no progress
     raised     the alerts of plugins
     lifecycle  when an alert fires and resolves, and when a message is due
     steward    gathers the groups of all nodes, and sends the messages
@@ -11,6 +12,8 @@
     messages   the bodies that receivers get
     delivery   webhook, Alertmanager, e-mail and Apprise
     routes     /v1/alerts and /v1/silences
+
+Every open alert about a task is also a concern of the mesh's health, whichever rule raised it.
 
 Symptoms are not events: every scan reads them from the ledgers, so none are lost when a node dies. Only the
 alerts of plugins are kept in memory.

@@ -52,7 +52,9 @@ def present(alert: Alert | None, group: AlertGroup, *, now: datetime, wait: floa
     after = Alert(**asdict(group), state="firing" if fires else "pending", since=since, updated_at=now)
     if alert is None or (now - alert.updated_at).total_seconds() >= REFRESH:
         return after
-    return alert if replace(alert, updated_at=now, examples=group.examples) == after else after
+    # Most examples contain a time that changes in every round. A number of dead letters must be up to date.
+    examples = alert.examples if group.rule == "dead_letters" else group.examples
+    return alert if replace(alert, updated_at=now, examples=examples) == after else after
 
 
 def absent(alert: Alert, *, now: datetime, settled: bool) -> Alert | None:

@@ -4,6 +4,8 @@ from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from node.client.alerts import Alert, AlertGroup
+from node.core.task_view import instant
+from node.schema import Concern
 from node.services.alerts.lifecycle import OTHERS, REFRESH
 from node.services.alerts.symptoms import id_of
 
@@ -22,10 +24,25 @@ def summary(alert: AlertGroup) -> str:
     alike = alert.cause != OTHERS and len({example.text for example in alert.examples}) == 1
     what = (
         first.text.partition("; ")[0]
-        if alike and alert.rule in ("failed", "health", "plugin")
+        if alike and alert.rule in ("failed", "blocked", "stalled", "dead_letters", "health", "plugin")
         else alert.cause
     )
     return f"{who}{' failed' if alert.rule == 'failed' else ''}: {what}"
+
+
+def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:
+    """Describe an alert about tasks for the health of the mesh."""
+    tenant = f"tenant {alert.tenant}: " if name_tenant and alert.tenant != "default" else ""
+    several = (alert.count - alert.muted or alert.count) > 1
+    remedy = "" if several else alert.examples[0].text.partition("; ")[2]
+    return Concern(
+        id=f"alert {alert.id}",
+        what=tenant + ("" if several else "task ") + summary(alert),
+        remedy=remedy or f"see `collect alert show {alert.id}`",
+        since=instant(int(alert.since.timestamp() * 1000)),
+        failing=alert.severity == "critical",
+        tenant=alert.tenant,
+    )
 
 
 class Message(NamedTuple):

@@ -17,8 +17,10 @@ from node.schema import MOST_BEHIND, TaskLag
 from node.service import Host
 from node.services.alerts.raised import RaisedAlerts
 from node.services.alerts.settings import RULES, WAIT
-from node.services.alerts.symptoms import LONGEST, Symptom, grouped, symptoms_of
+from node.services.alerts.stalls import StallDetector
+from node.services.alerts.symptoms import LONGEST, Symptom, find_dead_letters, grouped, symptoms_of
 from sharding.ids import TaskId
+from state import merge
 from state.ledger import Ledger
 
 SHARE = 0.02
@@ -34,7 +36,7 @@ class Scan:
 
     def __init__(self, host: Host) -> None:
         self._host, self._core = host, host.core
-        self.raised = RaisedAlerts(host)
+        self.raised, self.stalls = RaisedAlerts(host), StallDetector(host)
         self.groups: list[AlertGroup] | None = None
         self._behind: dict[str, list[TaskLag]] = {}
         self._ended: dict[int, tuple[object, list[Symptom]]] = {}
@@ -42,6 +44,7 @@ class Scan:
 
     async def run(self, silences: Sequence[Silence]) -> float:
         """Scan once. Returns the seconds that should pass before the next scan."""
+        await self.stalls.begin_scan()
         found, spent, began = [*self._of_node(), *self.raised.symptoms()], 0.0, time.thread_time()
         for symptoms in self._of_tasks():
             found += symptoms
@@ -85,7 +88,11 @@ class Scan:
                 _note_lag(work, behind.setdefault(work.tenant, []))
                 watched = work.facts.runs or work.scheduled or work.effective.spec.expect.deadline
                 yield list(symptoms_of(work, rules, now_ms=wall_ms(), linger=linger)) if watched else []
+                yield [*self.stalls.check_task(work), *find_dead_letters(work)]
             yield from self._of_ended(ledger, frozenset(live))
+        for group in [group for groups in table.bulk.values() for group in groups]:
+            if group in table.bulk.get((group.slot, group.batch), ()):  # it may have ended or moved meanwhile
+                yield list(self.stalls.check_group(group))
         self._behind = behind
 
     def _of_ended(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
@@ -94,14 +101,14 @@ class Scan:
         read_in, found = self._ended.get(ledger.slot, (None, []))
         if read_in != state:
             found = []
-            for reader in self._readers(ledger, live):
-                found += symptoms_of(reader.work, {}, now_ms=reader.wall_ms, linger=0) if reader else ()
+            for symptoms in self._read_ended(ledger, live):
+                found += symptoms
                 yield []
             self._ended[ledger.slot] = state, found
         yield found
 
-    def _readers(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[TaskReader | None]:
-        """A reader for each task that ended recently and has a name or a failed run. None for other tasks."""
+    def _read_ended(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
+        """Check the tasks that have dead letters, and those that ended recently and have a name or a failed run."""
         since = wall_ms() - NEWS_FOR_MS
         for batch, holder in self._batches(ledger, since):
             entry = holder.batches[batch]
@@ -109,17 +116,19 @@ class Scan:
                 facts = (fact for run in task.runs.values() for fact in run.facts.values())
                 there = (batch, index) not in live and index in entry.present and batch in holder.batches
                 news = there and any(f.finished_ms > since and (entry.name or f.error) for f in facts)
-                yield (
-                    TaskReader(self._core, TaskId(ledger.slot, batch, index), wall_ms(), holder)
-                    if news
-                    else None
-                )
+                symptoms: list[Symptom] = []
+                if news or (there and merge.listed_letter_ids(task)):
+                    work = TaskReader(self._core, TaskId(ledger.slot, batch, index), wall_ms(), holder).work
+                    symptoms += find_dead_letters(work)
+                    symptoms += symptoms_of(work, {}, now_ms=wall_ms(), linger=0) if news else ()
+                yield symptoms
 
     def _batches(self, ledger: Ledger, since_ms: int) -> Iterator[tuple[str, Ledger]]:
         compactor = self._host.driver.compactor
-        rows = compactor.batches.outlines(ledger.slot)
         archived = [
-            row.batch for row in rows if row.ended_ms > since_ms and (row.name or "failed" in row.states)
+            row.batch
+            for row in compactor.batches.outlines(ledger.slot)
+            if "partial" in row.states or (row.ended_ms > since_ms and (row.name or "failed" in row.states))
         ]
         for batch in {*ledger.batches, *archived}:
             with contextlib.suppress(Refused):  # a damaged row; `collect verify` reports it

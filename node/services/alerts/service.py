@@ -2,16 +2,19 @@
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 import msgspec
 from structlog import get_logger
 
-from node.service import Host, Service
+from node.schema import Concern
+from node.service import Host, Metric, Service
 from node.services.alerts import routes
 from node.services.alerts.lifecycle import limited
 from node.services.alerts.log import AlertLog
+from node.services.alerts.messages import to_concern
 from node.services.alerts.scan import Scan
 from node.services.alerts.settings import SETTINGS, WAIT
 from node.services.alerts.steward import AlertSteward
@@ -38,11 +41,28 @@ class Alerts(Service):
             "alert-raise": self._scan.raised.raise_alert,
             "alert-keep": self._scan.raised.keep,
             "alert-test": self._steward.tested,
+            "alert-idle-time": self._scan.stalls.report_idle_time,
             "behind": self._behind,
         }
 
     def warnings(self) -> Iterable[str]:
         return self._steward.warnings()
+
+    def concerns(self, tenant: str | None) -> Iterable[Concern]:
+        """List the open alerts about tasks. A silence only holds back messages, so silenced alerts count too."""
+        for alert in self._store.alerts.all().values():
+            about_tasks = any(example.task for example in alert.examples)
+            if about_tasks and alert.state != "resolved" and tenant in (None, alert.tenant):
+                yield to_concern(alert, name_tenant=tenant is None)
+
+    async def metrics(self) -> Iterable[Metric]:
+        alerts = [alert for alert in self._store.alerts.all().values() if alert.state != "resolved"]
+        counts = Counter((alert.tenant, alert.rule) for alert in alerts)
+        about = "Open alerts of the whole mesh, by rule. Every node reports the same numbers."
+        return [
+            Metric("collect_alerts", "gauge", about, count, {"tenant": tenant or "", "rule": rule})
+            for (tenant, rule), count in counts.items()
+        ]
 
     async def _findings(self, _: dict[str, Any]) -> Any:
         """For the steward: the groups of this node. None before its first scan."""

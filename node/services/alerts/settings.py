@@ -114,7 +114,10 @@ REPEAT = Setting(
 RESOLVE_AFTER = Setting(
     "alerts.resolve_after", Seconds, 60.0, "How long the cause must be gone before an alert is resolved."
 )
+STALLED_AFTER = Setting(
+    "alerts.stalled_after", Seconds, 180.0, "How long a run may make no progress before it raises an alert."
+)
 LINK = Setting(
     "alerts.link", str, "", "The web page that messages link to; by default the sending node's page."
 )
-SETTINGS = (RECEIVERS, RULES, WAIT, INTERVAL, REPEAT, RESOLVE_AFTER, LINK)
+SETTINGS = (RECEIVERS, RULES, WAIT, INTERVAL, REPEAT, RESOLVE_AFTER, STALLED_AFTER, LINK)

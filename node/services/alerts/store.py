@@ -20,6 +20,17 @@ T = TypeVar("T")
 
 DAY = 86_400
 ORDER = ("firing", "pending", "resolved")
+BUILT_IN_RULES = (
+    "failed",
+    "blocked",
+    "stalled",
+    "dead_letters",
+    "late",
+    "anomaly",
+    "health",
+    "plugin",
+    "manual",
+)
 
 
 class Acknowledgement(msgspec.Struct):
@@ -78,7 +89,7 @@ class AlertStore:
         self.silences = Table(host, "silence", Silence, days=0)
 
     def rules(self) -> list[str]:
-        return ["failed", "late", "anomaly", "health", "plugin", "manual", *self._settings.all(RULES)]
+        return [*BUILT_IN_RULES, *self._settings.all(RULES)]
 
     def open_ids(self) -> set[str]:
         return {name for name, alert in self.alerts.all().items() if alert.state != "resolved"}

@@ -8,12 +8,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from node.causes import common_part
+from node.causes import common_part, describe_dead_letters
 from node.client.alerts import AlertExample, AlertGroup, Severity, Silence
 from node.core.forecast.past_runs import MISSED
 from node.core.scheduling.task import LiveTask
 from node.services.alerts.settings import Rule
 from node.spec.units import duration_text
+from state import merge
 
 EXAMPLES = 10
 LONGEST = 400
@@ -23,7 +24,7 @@ SHARE_OF = 20
 
 
 class Symptom(NamedTuple):
-    """`weight`: the worst examples of a group come first."""
+    """`weight`: the worst examples of a group come first. `tasks`: how many tasks the example stands for."""
 
     tenant: str | None
     rule: str
@@ -31,6 +32,7 @@ class Symptom(NamedTuple):
     example: AlertExample
     severity: Severity = "warning"
     weight: float = 0.0
+    tasks: int = 1
 
 
 @lru_cache(maxsize=1024)
@@ -71,6 +73,20 @@ def symptoms_of(
             yield symptom(title, rule.condition, f"{rule.metric} is {text}", excess, rule.severity)
 
 
+def find_dead_letters(work: LiveTask) -> Iterator[Symptom]:
+    """Report the dead letters of all runs, even if the task is paused or has ended: the sink still lacks the records.
+
+    The reasons are left out. They may quote records, and alerts are sent to other systems.
+    """
+    if not work.desired.deleted and (count := len(merge.listed_letter_ids(work.facts))):
+        name, task = work.entry.name, str(work.id)
+        text = describe_dead_letters(count, name if name and work.tenant == "default" else task)
+        example = AlertExample(name or task, text[:LONGEST], task)
+        yield Symptom(
+            work.tenant, "dead_letters", "records were set aside as dead letters", example, weight=count
+        )
+
+
 def _figure(work: LiveTask, metric: str, now_ms: int) -> float | None:
     if metric == "lag":
         return work.lag(now_ms)
@@ -99,8 +115,8 @@ def _group(name: str, members: list[Symptom], silences: Sequence[Silence]) -> Al
     patterns = [each.tasks for each in silences if each.tasks and one.example.task and covers(each, group)]
     loud = [each for each in members if not any(fnmatchcase(each.example.name, p) for p in patterns)]
     worst = sorted(loud or members, key=lambda each: (-each.weight, each.example.name))[:EXAMPLES]
-    examples = [each.example for each in worst]
-    return replace(group, count=len(members), muted=len(members) - len(loud), examples=examples)
+    examples, count = [each.example for each in worst], sum(each.tasks for each in members)
+    return replace(group, count=count, muted=count - sum(each.tasks for each in loud), examples=examples)
 
 
 def merged(groups: Iterable[AlertGroup]) -> dict[str, AlertGroup]:

@@ -34,15 +34,10 @@ class HealthReport:
         """`answers`: the status of each node that was asked; None if it did not answer."""
         concerns = [*self._warnings(answers), *self.shared(answers)]
         self._date(concerns)
-        state: HealthState = "good"
-        if concerns:
-            state = "failing" if any(concern.failing for concern in concerns) else "impaired"
-        number = "one thing needs" if len(concerns) == 1 else f"{len(concerns)} things need"
-        return MeshHealth(
-            state=state,
-            summary=SUMMARIES[state].format(f"{number} your attention"),
-            concerns=sorted(concerns, key=lambda concern: not concern.failing),
-        )
+        return judge_health([*concerns, *self.list_task_concerns(None)])
+
+    def list_task_concerns(self, tenant: str | None) -> list[Concern]:
+        return [concern for service in self._host.services for concern in service.concerns(tenant)]
 
     def _date(self, concerns: list[Concern]) -> None:
         now = wall_ms()
@@ -133,6 +128,18 @@ class HealthReport:
                 effect="commands need their ids",
                 remedy="node.name tells them apart",
             )
+
+
+def judge_health(concerns: list[Concern]) -> MeshHealth:
+    state: HealthState = "good"
+    if concerns:
+        state = "failing" if any(concern.failing for concern in concerns) else "impaired"
+    number = "one thing needs" if len(concerns) == 1 else f"{len(concerns)} things need"
+    return MeshHealth(
+        state=state,
+        summary=SUMMARIES[state].format(f"{number} your attention"),
+        concerns=sorted(concerns, key=lambda concern: not concern.failing),
+    )
 
 
 def sentence(concern: Concern) -> str:

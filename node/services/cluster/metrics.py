@@ -5,13 +5,18 @@ import shutil
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from typing import get_args
 
 from gossip.member import State
+from node.schema import HealthState
 from node.service import Host, Metric
 
 
-def metrics_of(host: Host) -> Iterator[Metric]:
+def metrics_of(host: Host, health: HealthState) -> Iterator[Metric]:
     yield Metric("collect_build_info", "gauge", "Always 1.", 1, {"version": host.version})
+    for word in get_args(HealthState):
+        about = "1 for the current health of the mesh and its tasks."
+        yield Metric("collect_health", "gauge", about, word == health, {"state": word})
     members = Counter(member.state for member in host.core.ownership.members.values())
     for state in State:
         labels = {"state": str(state)}

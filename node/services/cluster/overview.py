@@ -15,7 +15,7 @@ from gossip.member import State
 from node.clock import wall_ms
 from node.core.task_view import instant
 from node.problems import refuse
-from node.schema import MOST_BEHIND, NODE_ROLES, Cluster, Drain, MeshOverview, Node, TaskLag
+from node.schema import MOST_BEHIND, NODE_ROLES, Cluster, Drain, MeshHealth, MeshOverview, Node, TaskLag
 from node.service import Host
 from node.services.cluster.health import HealthReport, sentence
 from node.services.cluster.warnings import told
@@ -41,7 +41,7 @@ class Overview:
     async def status(self, _: dict[str, Any]) -> Any:
         """This node's part of the cluster view."""
         tasks = Counter[str]()
-        for (_tenant, state), number in (await self._host.counts.read()).items():
+        for (_tenant, state), number in (await self._host.counts.read_for_users()).items():
             tasks[state] += number
         return {
             "tasks": dict(tasks),
@@ -88,7 +88,11 @@ class Overview:
     def record(self) -> None:
         """Called every `HISTORY_STEP` seconds."""
         self._past.append(self._rates()[1])
-        self.report.health({self.core.me: {"short": told(self.core.copies.short())}})
+        self.judge_locally()
+
+    def judge_locally(self) -> MeshHealth:
+        """Return the health of the mesh as far as this node knows it without asking the others."""
+        return self.report.health({self.core.me: {"short": told(self.core.copies.short())}})
 
     async def history(self, _: dict[str, Any]) -> Any:
         """For another node: records per second, oldest first."""

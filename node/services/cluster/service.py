@@ -33,7 +33,7 @@ class Cluster(Service):
             raise refuse(503, "no-api", "this node does not have the role api; ask a node that has it")
 
     async def metrics(self) -> Iterable[Metric]:
-        return metrics_of(self.host)
+        return metrics_of(self.host, self._nodes.overview.judge_locally().state)
 
     def warnings(self) -> Iterable[str]:
         return self.host.notices()

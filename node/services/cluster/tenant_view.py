@@ -13,6 +13,7 @@ import msgspec
 from node.clock import boottime
 from node.schema import Concern, MeshHealth, MeshOverview, Node
 from node.service import Host
+from node.services.cluster.health import judge_health
 from node.services.cluster.overview import Overview
 
 STEP = 5.0
@@ -50,7 +51,7 @@ class TenantView:
 
     async def status(self, arguments: dict[str, Any]) -> Any:
         """For another node: this node's part of the tenant's status."""
-        tenant, counts = arguments["tenant"], await self._host.counts.read()
+        tenant, counts = arguments["tenant"], await self._host.counts.read_for_users()
         samples = list(self._samples)
         return {
             "tasks": {state: number for (owner, state), number in counts.items() if owner == tenant},
@@ -92,8 +93,17 @@ class TenantView:
             return MeshHealth(
                 state="failing", summary="your tasks wait: a quota is used up", concerns=[concern]
             )
-        state = mesh.state if mesh else "good"
-        return MeshHealth(state=state, summary=SUMMARIES[state])
+        of_nodes = judge_health(
+            [concern for concern in (mesh.concerns if mesh else ()) if not concern.tenant]
+        )
+        own = self._mesh.report.list_task_concerns(tenant)
+        if not own:
+            return MeshHealth(state=of_nodes.state, summary=SUMMARIES[of_nodes.state])
+        if of_nodes.concerns:
+            own.append(
+                Concern(id="mesh", what="the mesh needs its admin", failing=of_nodes.state == "failing")
+            )
+        return judge_health(own)
 
 
 def _rates(tenant: str, before: Sample, after: Sample) -> dict[str, float]:

@@ -11,6 +11,7 @@ MOST_SKEW = 1.0
 LEAST_DISK = 1 << 30
 LEAST_FILES = 4096
 LEAST_DAYS = 14
+ROOT_REMEDY = "make it a file that the node can read and write; the node then takes the root back by itself"
 
 
 class Examination(msgspec.Struct, kw_only=True):
@@ -18,6 +19,7 @@ class Examination(msgspec.Struct, kw_only=True):
 
     `unreached`: name -> address of each member that did not answer it. `skew`: name -> seconds by which that member's
     clock is at least ahead. `certificate_days`: days until expiry. `finds_others`: the node has seeds or uses mDNS.
+    `root_errors`: root -> why the node cannot use it.
     """
 
     name: str
@@ -31,6 +33,7 @@ class Examination(msgspec.Struct, kw_only=True):
     plugins: frozenset[str] = frozenset()
     secrets: frozenset[str] = frozenset()
     shared_roots: dict[str, str] = {}
+    root_errors: dict[str, str] = {}
 
 
 Nodes = Sequence[Examination]
@@ -100,6 +103,8 @@ def _lacking(nodes: Nodes, field: str, remedy: str) -> Findings:
 def _roots(nodes: Nodes) -> Findings:
     first: dict[str, Examination] = {}
     for node in nodes:
+        for root, cause in node.root_errors.items():
+            yield f"{node.name} cannot use the root {root}: {cause}", ROOT_REMEDY
         for root, fingerprint in node.shared_roots.items():
             other = first.setdefault(root, node)
             if other.shared_roots[root] != fingerprint:

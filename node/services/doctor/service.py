@@ -5,6 +5,7 @@ import contextlib
 import resource
 import shutil
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +20,12 @@ from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.schema import Diagnosis
 from node.service import Host, Service
-from node.services.doctor.diagnosis import Examination, diagnose
+from node.services.doctor.diagnosis import ROOT_REMEDY, Examination, diagnose
 
 WITHIN = 3.0
 """Seconds that a node has to report its time."""
+ROOT_RETRY_INTERVAL = 5.0
+"""Seconds between attempts to use a dropped root again."""
 
 
 async def read(request: web.Request) -> web.Response:
@@ -48,6 +51,15 @@ class Doctor(Service):
         super().__init__(host)
         self.parts = (self,)
         self.calls = {"examine": self._examine, "time": _time}
+
+    def warnings(self) -> Iterable[str]:
+        for root, cause in self.host.health.root_errors.items():
+            yield f"the root {root} cannot be used: {cause}; {ROOT_REMEDY}"
+
+    async def run(self) -> None:
+        while self.host.health.root_errors:
+            await asyncio.sleep(ROOT_RETRY_INTERVAL)
+            await self.host.health.recover_roots()
 
     async def diagnoses(self) -> list[Diagnosis]:
         found = await asyncio.gather(*map(self._examination, sorted(self.host.core.ownership.live())))
@@ -77,7 +89,10 @@ class Doctor(Service):
             finds_others=host.config.mesh.mdns or bool(host.config.mesh.seeds),
             plugins=frozenset(facts.plugins),
             secrets=frozenset(facts.secrets),
-            shared_roots={name: fingerprint for name, (shared, fingerprint) in facts.roots.items() if shared},
+            shared_roots={
+                name: root_id for name, (shared, root_id) in facts.roots.items() if shared and root_id
+            },
+            root_errors=facts.root_errors,
         )
         await asyncio.gather(
             *(self._probe(node, found) for node in host.core.ownership.live() - {host.core.me})

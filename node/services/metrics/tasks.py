@@ -44,7 +44,8 @@ def _of_task(task: Task) -> Iterator[Metric]:
     }
     if run is not None:
         values |= {
-            "run_failed": ("1 if the latest run has failed.", run.state == "failed"),
+            "run_failed": ("1 if the last run that ended has failed.", task.last_run == "failed"),
+            "dead_letters": ("Dead letters of all runs that wait to be replayed.", task.dead_letters),
             "run_records": ("Records that the latest run has written.", run.records.written),
             "run_dead_letters": ("Records that the latest run has set aside.", run.records.dead),
         }

@@ -28,11 +28,8 @@ from plugins.digits import text_of
 from plugins.erasure import Erasure
 from sharding.ids import TaskId, parse
 from sharding.slots import slot_in
-from state import facts as model
 from state import pieces
-from state.facts import Cleared, Letter
-from state.ledger import CHUNK_BYTES
-from state.portions import in_portions
+from state.facts import Letter
 from state.storage.archive import Rotten
 
 log = get_logger(__name__)
@@ -219,17 +216,10 @@ class Sweeps:
         renames = bool(reader.effective.spec.transform or reader.effective.generation)
         ids = {one.id for one in letters if one.at_ms < since_ms or _holds(one, erasure, renames=renames)}
         ids -= facts.erased
-        for some in () if done.plan else in_portions(sorted(ids), len, CHUNK_BYTES):
-            key = model.key_of(
-                "x",
-                task.batch,
-                task.place,
-                max(facts.runs, default=model.FIRST_RUN),
-                self._core.writer,
-                uuid.uuid4().hex,
-            )
+        erasures = user_facts.erase_letters(task, facts, ids, writer=self._core.writer, key=uuid.uuid4().hex)
+        for fact in () if done.plan else erasures:
             self._compactor.unarchive(task.slot, task.batch)
-            await self._write(task.slot, (task.batch, key, Cleared(some, erased=True)))
+            await self._write(task.slot, fact)
         done.dead_letters += len(ids)
 
     async def _tasks(self, first: TaskId, order: Order, since_ms: int, done: Deletion) -> None:

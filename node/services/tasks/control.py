@@ -1,5 +1,6 @@
 """Changes tasks in the slots that this node holds: run, pause, resume, cancel, retry, edit, delete."""
 
+import uuid
 from typing import Any
 
 import msgspec
@@ -17,6 +18,7 @@ from node.spec import credentials
 from node.spec.effective import decode_spec
 from plugins.registry import Registry
 from sharding.ids import parse
+from state import merge
 from state.facts import Wish
 
 MAX_REPLAY = 512 << 10
@@ -114,6 +116,11 @@ class Controls:
             return [wish(action, {}, _judged(reader, action, details["run"]))]
         if action == "state":
             return [wish("replace", state_change(reader, details, self.registry))]
+        if action == "discard":
+            ids = merge.listed_letter_ids(reader.facts)
+            return user_facts.erase_letters(
+                reader.id, reader.facts, ids, writer=self.core.writer, key=uuid.uuid4().hex
+            )
         if action == "retry":
             return self._retry(reader, details, wish, arguments["key"])
         raise refuse(400, "action", f"unknown action {action!r}")

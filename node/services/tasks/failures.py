@@ -1,7 +1,5 @@
 """Why tasks failed, over the whole mesh: one group for each cause."""
 
-import asyncio
-
 from node.causes import common_part
 from node.schema import FailureGroup, Failures, Task
 from node.services.tasks.router import Query, TaskRouter
@@ -17,23 +15,16 @@ class FailureReport:
         self._tasks = tasks
 
     async def failures(self, tenant: str | None) -> Failures:
-        pages = await asyncio.gather(
-            self._tasks.query(Query(state=("failed",), tenant=tenant, sort="-updated", limit=MOST)),
-            self._tasks.query(
-                Query(state=("scheduled",), tenant=tenant, last_run="failed", sort="-updated", limit=MOST)
-            ),
-        )
+        page = await self._tasks.query(Query(state=("failed",), tenant=tenant, sort="-updated", limit=MOST))
         groups: dict[str, list[Task]] = {}
-        for task in (task for page in pages for task in page.items):
+        for task in page.items:
             groups.setdefault(common_part(_cause(task)), []).append(task)
         ranked = sorted(groups.items(), key=lambda group: len(group[1]), reverse=True)
-        return Failures(
-            groups=[_group(*each) for each in ranked], more=any(page.next or page.unsorted for page in pages)
-        )
+        return Failures(groups=[_group(*each) for each in ranked], more=bool(page.next or page.unsorted))
 
 
 def _cause(task: Task) -> str:
-    return (task.run and task.run.error) or task.reason or "no reason is known"
+    return task.last_error or task.reason or "no reason is known"
 
 
 def _group(common: str, tasks: list[Task]) -> FailureGroup:

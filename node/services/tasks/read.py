@@ -9,13 +9,13 @@ from typing import Any
 import msgspec
 from pyroaring import BitMap
 
-from node.causes import causes
+from node.causes import causes, describe_dead_letters
 from node.clock import wall_ms
 from node.core.machine import Core
-from node.core.task_view import TaskReader
+from node.core.task_view import FAILING, TaskReader
 from node.problems import refuse
 from node.runtime.compaction import Compactor
-from node.schema import ErrorEntry, Task, Why
+from node.schema import NO_NODE, ErrorEntry, Task, Why
 from node.services.tasks.order import ordered
 from node.services.tasks.timeline import timeline
 from sharding.ids import TaskId, parse
@@ -198,7 +198,7 @@ class TaskReads:
             if batch not in ledger.batches:
                 return
             reader = TaskReader(self.core, TaskId(slot, batch, index), wall_ms(), ledger)
-            wanted = not reader.desired.deleted and (not states or reader.state()[0] in states)
+            wanted = not reader.desired.deleted and (not states or _has_state(reader, states))
             wanted = wanted and (not last_run or reader.last_run_state() == last_run)
             yield reader.task() if wanted else None
 
@@ -242,6 +242,11 @@ class TaskReads:
         return found[:3]
 
 
+def _has_state(reader: TaskReader, states: frozenset[str]) -> bool:
+    """Check the state filter. "failed" also selects scheduled tasks whose last run failed."""
+    return reader.state()[0] in states or ("failed" in states and reader.counted_state() == FAILING)
+
+
 def _is_called(name: str, pattern: str) -> bool:
     """A pattern also finds the tasks NAME.SINK by NAME."""
     return fnmatchcase(name, pattern) or fnmatchcase(name.partition(".")[0], pattern)
@@ -259,7 +264,7 @@ def why(needs: dict[str, Any]) -> Why:
     told = task["reason"] or ""
     errors = msgspec.convert(needs["errors"], list[ErrorEntry])
     untold = causes(error for error in errors if error.reason not in told)
-    reasons = [*_about_state(task), *_about_nodes(task, nodes), *untold[:3]]
+    reasons = [*_about_state(task), *untold[:3]]
     names = {node["id"]: node["name"] for node in nodes}
     for shard in needs["running"]:
         node = names.get(shard["node"], shard["node"])
@@ -269,7 +274,7 @@ def why(needs: dict[str, Any]) -> Why:
         )
     if not reasons:
         reasons.append("it waits for a free place on a node")
-    reasons += task.get("warnings", [])
+    reasons += [*_about_letters(task), *task.get("warnings", [])]
     return Why(task=task["id"], state=task["state"], reasons=reasons, nodes=nodes, errors=causes(errors))
 
 
@@ -278,6 +283,8 @@ def _about_state(task: dict[str, Any]) -> list[str]:
     if state == "scheduled":
         held = [NO_STEWARD] if task["steward"] is None else []
         next_run = f"it runs next at {task['next_run_at']}"
+        if reason and reason.startswith(NO_NODE):
+            return [reason, f"its next run is due at {task['next_run_at']}"]
         return [*held, next_run, *([reason] if reason else []), *_remedy(task)]
     if state == "paused":
         return [f"it is {reason or 'paused'}; `collect resume {task['id']}` continues it"]
@@ -290,16 +297,18 @@ def _about_state(task: dict[str, Any]) -> list[str]:
 
 def _remedy(task: dict[str, Any]) -> list[str]:
     """How to get the task going again after its last run did not succeed."""
-    ref = (task.get("tenant") == "default" and task.get("name")) or task["id"]
+    ref = _format_ref(task)
     state = (task.get("run") or {}).get("state", task["state"])
-    if state == "partial":
-        return [f"`collect retry {ref} --dead-letters` delivers the records that were set aside"]
     if state == "failed":
         return [f"`collect retry {ref}` continues where it stopped, when you have removed the cause"]
     return [f"`collect retry {ref}` runs it again"] if task["state"] == "cancelled" else []
 
 
-def _about_nodes(task: dict[str, Any], nodes: list[dict[str, Any]]) -> list[str]:
-    if task["state"] not in ("pending", "running") or any(node["eligible"] for node in nodes):
-        return []
-    return ["no node can run it"] + [f"node {node['name']} {', '.join(node['reasons'])}" for node in nodes]
+def _about_letters(task: dict[str, Any]) -> list[str]:
+    count = task.get("dead_letters")
+    return [f"it has {describe_dead_letters(count, _format_ref(task))}"] if count else []
+
+
+def _format_ref(task: dict[str, Any]) -> str:
+    """Return what to call the task in a command."""
+    return str((task.get("tenant") == "default" and task.get("name")) or task["id"])

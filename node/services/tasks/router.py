@@ -31,6 +31,7 @@ from node.schema import (
     Task,
     TaskSpec,
     Why,
+    is_selected,
 )
 from node.service import Host
 from node.services.tasks.control import Controls
@@ -350,7 +351,7 @@ class TaskRouter:
         if_match: int | None,
         key: str,
     ) -> Task:
-        """`action`: pause, resume, cancel, delete, or one of these with arguments:
+        """`action`: pause, resume, cancel, delete, discard, or one of these with arguments:
 
         retry    strategy, attempts, delay, max_delay (numbers, optional); or the dead letters to replay: letters (a
                  list, edited or not), codes, ids, or dead_letters = True for all
@@ -376,6 +377,7 @@ class TaskRouter:
                         task.id, action, arguments, tenant=None, if_match=None, key=f"{key}/{task.id}"
                     )
                     for task in page.items
+                    if is_selected(task, action, query.state)
                 ),
                 return_exceptions=True,
             )

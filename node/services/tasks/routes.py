@@ -331,6 +331,10 @@ async def reset_state(request: web.Request) -> web.Response:
     return await _control(request, "state", {})
 
 
+async def discard_dead_letters(request: web.Request) -> web.Response:
+    return await _control(request, "discard", {})
+
+
 class NormalBody(Section):
     """`run`: its id; by default the last unusual run. `undo`: remove the mark."""
 
@@ -456,6 +460,13 @@ CONTROL_ROUTES = (
         path="/v1/tasks/{id}/normal",
         name="mark_normal",
         body_required=False,
+    ),
+    dataclasses.replace(
+        _change_route(
+            "DELETE", discard_dead_letters, "Delete all dead letters of a task without delivering them.", None
+        ),
+        path="/v1/tasks/{id}/dead-letters",
+        name="discard_dead_letters",
     ),
     _state_route("PUT", set_state, "Move the cursor. The next run continues from there.", StateBody),
     _state_route(

@@ -68,4 +68,4 @@ class Tasks(Service):
         await self._router.nearest.run()
 
     async def metrics(self) -> Iterable[Metric]:
-        return metrics_of(await self.host.counts.read(), self.host.core.steward.results.counters)
+        return metrics_of(await self.host.counts.read_for_users(), self.host.core.steward.results.counters)

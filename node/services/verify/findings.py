@@ -1,6 +1,7 @@
 """Decides whether replicas agree, and describes each finding and its remedy. Pure."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from node.schema import Finding
@@ -13,6 +14,7 @@ AGAIN = {
     "incremental": "delete the task and submit it again: rows before its cursor are not read otherwise",
 }
 
+MAX_NAMED_TASKS = 5
 
 STAYS = (
     "repair again before you stop this node: its memory has the data, but the file could not be replaced yet"
@@ -27,6 +29,26 @@ def uncompared(node: str, slots: int, error: Exception) -> Finding:
     """`slots`: the number of slots for which the node did not answer."""
     what = f"was not compared in {slots} slots, because it could not be asked: {error}"
     return Finding(kind="unchecked", node=node, what=what)
+
+
+class SkippedSinks:
+    """Counts the sinks that a verification cannot read. Each kind gets one finding, as there may be a million tasks."""
+
+    def __init__(self) -> None:
+        self._counts = Counter[str]()
+        self._examples: dict[str, list[str]] = {}
+
+    def add_page(self, skipped: Mapping[str, Sequence[str]]) -> None:
+        """`skipped`: kind of sink -> names of tasks."""
+        for kind, names in skipped.items():
+            self._counts[kind] += len(names)
+            self._examples[kind] = sorted([*self._examples.get(kind, ()), *names])[:MAX_NAMED_TASKS]
+
+    def list_findings(self) -> Iterator[Finding]:
+        for kind, count in sorted(self._counts.items()):
+            more = f" and {count - MAX_NAMED_TASKS:,} more" if count > MAX_NAMED_TASKS else ""
+            what = f"{kind} were not checked: {', '.join(self._examples[kind])}{more}"
+            yield Finding(kind="unchecked", what=what)
 
 
 def of_log(

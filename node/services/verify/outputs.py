@@ -167,10 +167,12 @@ def _visible(store: Store, folder: str) -> Iterator[str]:
 
 PAGE = 100
 """Tasks per answer."""
-TURN = 2000
+TURN = 200
 """Specs that are looked at in one turn of the loop."""
-OVER = frozenset({"succeeded", "partial", "scheduled"})
-_NEEDLES = tuple(f'"{plugin}"'.encode() for plugin in sorted(SUFFIXES))
+MAX_SPECS_PER_PAGE = 20_000
+ACTIVE = frozenset({"pending", "running"})
+"""States in which a task's folder may change at any moment."""
+_DISCARDS = b'"sink":[{"plugin":"discard"}]'
 
 
 class Answers:
@@ -193,9 +195,13 @@ class Answers:
         return {slot: dict(ledgers[slot].heads) if slot in ledgers else {} for slot in arguments["slots"]}
 
     async def tasks(self, arguments: dict[str, Any]) -> Any:
-        """`{next, tasks}`: this page of the tasks in these slots that have finished a run into a file sink."""
+        """`{next, tasks, skipped}`: a page of the tasks in these slots whose folders can be checked.
+
+        `skipped`: kind of sink that cannot be checked -> the names of the tasks on this page that write to one.
+        """
         after = tuple(arguments["after"])
         found: list[Any] = []
+        skipped: dict[str, list[str]] = {}
         seen = 0
         for ledger, name in self._batches(arguments["slots"], after):
             for start in sorted(ledger.batches[name].parts):
@@ -203,13 +209,17 @@ class Answers:
                     seen += 1
                     if seen % TURN == 0:
                         await asyncio.sleep(0)
-                    if (ledger.slot, name, place) <= after or not any(needle in spec for needle in _NEEDLES):
+                    if (ledger.slot, name, place) <= after or (
+                        reader := self._read(ledger, name, place, spec)
+                    ) is None:
                         continue
-                    if (shown := self._task(ledger, name, place)) is not None:
+                    for kind in _list_skipped_sinks(reader):
+                        skipped.setdefault(kind, []).append(reader.entry.name or str(reader.id))
+                    if (shown := self._task(reader)) is not None:
                         found.append(shown)
-                    if len(found) == PAGE:
-                        return {"next": [ledger.slot, name, place], "tasks": found}
-        return {"next": None, "tasks": found}
+                    if len(found) == PAGE or seen >= MAX_SPECS_PER_PAGE:
+                        return {"next": [ledger.slot, name, place], "tasks": found, "skipped": skipped}
+        return {"next": None, "tasks": found, "skipped": skipped}
 
     def _batches(self, slots: list[int], after: tuple[Any, ...]) -> Iterator[tuple[Ledger, str]]:
         """The live and archived batches, from `after` on."""
@@ -226,7 +236,11 @@ class Answers:
                 if ledger is not None and name in ledger.batches:
                     yield ledger, name
 
-    def _task(self, ledger: Ledger, name: str, place: int) -> dict[str, Any] | None:
+    def _read(self, ledger: Ledger, name: str, place: int, spec: bytes) -> TaskReader | None:
+        """Open a task, unless it was deleted or cannot have stored anything."""
+        entry = ledger.batches.get(name)
+        if entry is not None and place not in entry.tasks and (place not in entry.done or _DISCARDS in spec):
+            return None
         task = TaskId(ledger.slot, name, place)
         try:
             reader = TaskReader(self._core, task, wall_ms(), ledger)
@@ -235,13 +249,12 @@ class Answers:
             if name not in now.batches:
                 return None
             reader = TaskReader(self._core, task, wall_ms(), now)
-        sinks = [
-            sink
-            for sink in reader.effective.spec.sink
-            if sink["plugin"] in SUFFIXES and "://" not in sink["path"]
-        ]
-        state = reader.state()[0]
-        if reader.desired.deleted or not sinks or state not in OVER:
+        has_run = reader.facts.runs or place in reader.entry.done
+        return reader if has_run and not reader.desired.deleted else None
+
+    def _task(self, reader: TaskReader) -> dict[str, Any] | None:
+        sinks, state = list(filter(_is_folder, reader.effective.spec.sink)), reader.state()[0]
+        if not sinks or state in ACTIVE:
             return None
         coverage = reader.coverage()
         return {
@@ -262,6 +275,24 @@ class Answers:
         facts = self._core.steward.leasing.facts.items()
         able = [node for node, told in facts if node in live and not root_refusals(node, told, needs)]
         return sorted(able, key=lambda node: (node != self._core.me, node))
+
+
+def _is_folder(sink: PluginTable) -> bool:
+    return sink["plugin"] in SUFFIXES and "://" not in sink["path"]
+
+
+def _list_skipped_sinks(reader: TaskReader) -> set[str]:
+    """Describe the sinks of a task that may hold records, but that are not checked."""
+    kinds = set()
+    for sink in reader.effective.spec.sink:
+        if _is_folder(sink):
+            if reader.state()[0] in ACTIVE and reader.last_run_state():
+                kinds.add("folders into which a run is writing now")
+        elif sink["plugin"] in SUFFIXES:
+            kinds.add(f"{sink['plugin']} sinks in {sink['path'].partition('://')[0].upper()}")
+        elif sink["plugin"] != "discard":
+            kinds.add(f"{sink['plugin']} sinks")
+    return kinds
 
 
 def _folder_of(sink: PluginTable, spec: TaskSpec) -> str:

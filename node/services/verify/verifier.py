@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from gossip.identity import NodeId
+from gossip.member import State
 from node.core.machine import Core
 from node.execution.roots import FolderRoots
 from node.problems import Refused
@@ -110,11 +111,24 @@ class _Verification:
     def _nodes(self) -> list[NodeId]:
         return sorted(self._core.ownership.live() - self._left)
 
+    def _list_unreachable(self) -> list[NodeId]:
+        """List the members that are dead, and those that have stopped without being drained or forgotten."""
+        ownership, voters = self._core.ownership, self._core.leases.maps
+        dead = {node for node, member in ownership.members.items() if member.state is State.DEAD}
+        return sorted((dead | voters.members) - voters.forgotten - ownership.live() - {self._core.me})
+
     # ---- logs
 
     async def _logs(self) -> AsyncIterator[VerifyLine]:
         nodes = self._nodes()
         self._summary.nodes = len(nodes)
+        for node in self._list_unreachable():
+            member = self._core.ownership.members.get(node)
+            name = member.meta.name if member else node
+            what = (
+                f"node {name} is down or cannot be reached, so its log, archive and replicas were not checked"
+            )
+            yield VerifyLine(stage="logs", finding=Finding(kind="unchecked", node=node, what=what))
         for done, node in enumerate(nodes):
             try:
                 async for line in self._log_of(node, done, len(nodes)):
@@ -304,6 +318,7 @@ class _Verification:
 
     async def _outputs(self) -> AsyncIterator[VerifyLine]:
         by_node, missing = self._verifier.routes.by_node()
+        skipped = findings.SkippedSinks()
         for done, (node, slots) in enumerate(sorted(by_node.items())):
             if node in self._left:
                 missing = [*missing, *slots]
@@ -316,11 +331,14 @@ class _Verification:
                     yield VerifyLine(stage="outputs", finding=unchecked(node, error))
                     break
                 after = page["next"]
+                skipped.add_page(page.get("skipped", {}))
                 for task in page["tasks"]:
                     self._summary.tasks += 1
                     for finding in await self._output(task):
                         yield VerifyLine(stage="outputs", finding=finding)
                 yield VerifyLine(stage="outputs", done=done, total=len(by_node))
+        for finding in skipped.list_findings():
+            yield VerifyLine(stage="outputs", finding=finding)
         if missing:
             what = f"the tasks of {len(missing)} slots were not checked: none of their replicas answers"
             yield VerifyLine(stage="outputs", finding=Finding(kind="unchecked", what=what))

@@ -22,6 +22,7 @@ NEVER = {
     ("create_task", 404): "a key that names no member of a group makes a new task",
     ("create_tasks", 422): "it is what a line of the answer says",
     ("reset_state", 413): "only a retry carries dead letters",
+    ("discard_dead_letters", 413): "only a retry carries dead letters",
     ("delete_task", 413): "only a retry carries dead letters",
 }
 """What the walk over the source cannot tell."""

@@ -1,11 +1,12 @@
 """Paths stay inside their roots, and nodes that share a folder know it."""
 
 import os
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from node.execution.roots import FolderRoots, fingerprint, split
+from node.execution.roots import MARKER, FolderRoots, fingerprint, shared_fingerprint, split
 from plugins.api import Permanent
 
 
@@ -57,6 +58,27 @@ def test_fingerprints_are_equal_for_one_folder_only(tmp_path: Path) -> None:
     assert fingerprint(tmp_path / "two") != one
     (tmp_path / "one").rename(tmp_path / "moved")
     assert fingerprint(tmp_path / "one") != one
+
+
+def test_a_new_marker_is_synced_before_it_gets_its_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: list[tuple[int, bool]] = []
+    marker = tmp_path / MARKER
+    monkeypatch.setattr(
+        os, "fsync", lambda descriptor: synced.append((os.fstat(descriptor).st_ino, marker.exists()))
+    )
+    assert shared_fingerprint(tmp_path) == marker.read_text().strip()
+    assert synced == [(marker.stat().st_ino, False), (tmp_path.stat().st_ino, True)]
+
+
+@pytest.mark.parametrize("content", [b"", b"\n", bytes(33), b"\xff\xfe" * 40])
+def test_nodes_that_repair_a_marker_together_agree(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / MARKER).write_bytes(content)
+    with ThreadPoolExecutor(8) as pool:
+        (root_id,) = set(pool.map(shared_fingerprint, [tmp_path] * 8))
+    assert len(root_id) == 32
+    assert (tmp_path / MARKER).read_text() == f"{root_id}\n"
 
 
 def test_what_belongs_to_a_node_is_closed_to_tasks(tmp_path: Path) -> None:

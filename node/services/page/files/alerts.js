@@ -63,5 +63,5 @@ const test = async (name) => {
 
 const rules = (setup) => card('Your rules',
   table([['Name'], ['Fires when']], Object.entries(setup.rules).map((cells) => ({ key: cells[0], cells })),
-    'None. Failed, late and unusual runs raise alerts without a rule, and so does the health of the mesh.'),
+    'None. Failed, stalled, late and unusual runs raise alerts without a rule. So do dead letters, tasks that no node can run, and the health of the mesh.'),
   h('p.quiet', null, prose('To add a rule: `collect config set alerts.rules.NAME \'{metric = "lag", above = "2h"}\'`')));

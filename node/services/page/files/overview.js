@@ -12,7 +12,7 @@ const SHOWN = 5; // names in a group
 
 export const overview = async ({ mesh, query }) => {
   const [failures, alerts, chart, changes] = await Promise.all([get('/v1/failures'), get('/v1/alerts'), throughput(mesh, query), !mesh.tenant && temporary()]);
-  const firing = alerts.filter((alert) => alert.state === 'firing' && !['failed', 'health'].includes(alert.rule)); // those have cards of their own
+  const firing = alerts.filter((alert) => alert.state === 'firing' && alert.rule !== 'health' && !alert.examples.some(({ task }) => task)); // the health card lists those
   return [
     h('h1.hidden', null, 'Overview'),
     health(mesh.health, alerts.filter((alert) => alert.state === 'firing' && !alert.silenced).length),

@@ -3,6 +3,8 @@
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from node.client.client import Client
 from tests.node.running import RunningNode, over, ready
 from tests.node.services.alerts.inbox import configure, firing
@@ -27,3 +29,37 @@ async def test_a_failed_task_is_found_in_the_archive(tmp_path: Path) -> None:
         async with Client([node.url]) as client:
             await configure(client, {"wait": 0})
             await firing(client, "failed")
+
+
+async def test_dead_letters_of_an_old_archived_task_are_found(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its last run succeeded, so the state of the task does not give them away."""
+    monkeypatch.setattr("node.services.alerts.scan.NEWS_FOR_MS", 0)
+    (tmp_path / "in.jsonl").write_text('{"id": 1}\nbroken\n')
+    source, sink = {"plugin": "jsonl", "path": "in.jsonl"}, {"plugin": "jsonl", "path": "out"}
+
+    async def archived_as_succeeded() -> bool:
+        archive = node.app.driver.storage.batches.archive
+        return (
+            any(counts["default", "succeeded"] for counts in archive.counts.values()) and not archive.staged
+        )
+
+    with closing(RunningNode(tmp_path)) as node:
+        node.run(ready(node.app))
+        async with Client([node.url]) as client:
+            await configure(client, {"wait": "1h"})
+            task = await client.submit({"mode": "incremental", "source": source, "sink": sink})
+            await over(client, task.id)
+            await client.control(task.id, "run")
+        await until(archived_as_succeeded, "the task is archived")
+    with closing(RunningNode(tmp_path)) as node:
+        async with Client([node.url]) as client:
+            await configure(client, {"wait": 0, "resolve_after": 0})
+            await firing(client, "1 dead letter")
+            assert (await client.discard_dead_letters(task.id)).dead_letters == 0
+
+            async def healthy() -> bool:
+                return not (await client.cluster()).warnings
+
+            await until(healthy, "the alert is resolved")

@@ -8,10 +8,12 @@ from typing import Any
 import pytest
 
 from node.client.client import Client
+from node.execution.roots import MARKER
 from node.schema import Diagnosis
 from node.services.doctor.diagnosis import Examination, diagnose
 from node.services.doctor.service import _days_left
 from tests.node.running import RunningNode, ready
+from tests.scenarios.mesh import until
 
 SOUND: dict[str, Any] = {
     "version": "1",
@@ -61,3 +63,36 @@ async def test_real_nodes_are_compared(tmp_path: Path, monkeypatch: pytest.Monke
     assert found["clocks"].what.startswith("the clock of second is 3,")
     assert found["secrets"].what == "second lacks EARLY"
     assert found["ports"].state == "good"
+
+
+async def test_a_lost_root_is_explained_and_comes_back_with_its_id(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.services.doctor.service.ROOT_RETRY_INTERVAL", 0.05)
+    shared, marker = {"roots.default.path": str(tmp_path), "roots.default.shared": "true"}, tmp_path / MARKER
+    (tmp_path / "in.csv").write_text("id\n1\n")
+    source, sink = {"plugin": "csv", "path": "in.csv"}, {"plugin": "jsonl", "path": "out"}
+    with closing(RunningNode(tmp_path, settings=shared)) as node:
+        async with Client([node.url]) as client:
+            await client.submit({"name": "copy", "schedule": "0 0 1 1 *", "source": source, "sink": sink})
+    root_id = marker.read_text()
+    marker.unlink()
+    marker.symlink_to(tmp_path)  # unreadable, even for root
+
+    cause = f"its marker file {MARKER} cannot be read or repaired: Is a directory"
+    with closing(RunningNode(tmp_path, settings=shared)) as node:
+        async with Client([node.url]) as client:
+
+            async def reason_is(text: str | None) -> bool:
+                return (await client.task("copy")).reason == text
+
+            blocked = f"no node can run it: node first has no root default ({cause})"
+            await until(lambda: reason_is(blocked), "the task names the cause")
+            diagnoses = await client.request("GET", "/v1/doctor", list[Diagnosis])
+            assert [each.what for each in diagnoses if each.state == "problem"] == [
+                f"first cannot use the root default: {cause}"
+            ]
+            (tmp_path / "empty").touch()
+            (tmp_path / "empty").replace(marker)
+            await until(lambda: reason_is(None), "the node has its root again")
+    assert marker.read_text() == root_id

@@ -1,17 +1,23 @@
 """What a verification says about a node that answers only some of its questions."""
 
+import asyncio
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from gossip.identity import NodeId
+from node.cli.app import run
+from node.client.client import Client
 from node.execution.roots import FolderRoots
 from node.problems import refuse
 from node.schema import Finding, VerifySummary
 from node.services.verify.verifier import Verifier
 from tests.node.core.desk import member
+from tests.node.running import RunningNode, over
 from tests.node.runtime.alone import LoneNode
+from tests.node.transport.kit import until
 from tests.node.wire import Wire
 
 A, B = NodeId("a"), NodeId("b")
@@ -48,3 +54,25 @@ async def test_a_node_that_refuses_a_comparison_is_unchecked(tmp_path: Path, ope
     assert (finding.kind, finding.node, summary.unchecked, summary.differences) == ("unchecked", "b", 1, 0)
     assert "was not compared in " in finding.what
     assert finding.what.endswith("it could not be asked: node b is busy")
+
+
+async def test_sinks_and_nodes_that_were_not_checked_are_named(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def verify() -> tuple[int, str]:
+        return await asyncio.to_thread(run, ["verify", "--deep", "--url", node.url]), capsys.readouterr().out
+
+    source = {"plugin": "bench", "records": 3}
+    with closing(RunningNode(tmp_path, "one")) as node:
+        async with Client([node.url]) as client:
+            for name in "abcdefg":
+                sink = {"plugin": "sqlite", "path": f"{name}.db", "table": "rows"}
+                await over(client, (await client.submit({"name": name, "source": source, "sink": sink})).id)
+        code, out = await verify()
+        assert (code, "all sound" in out) == (3, False)
+        assert "sqlite sinks were not checked: a, b, c, d, e and 2 more" in out
+
+        with closing(RunningNode(tmp_path, "two", join=node.token)) as other:
+            node.run(until(lambda: other.app.me in node.app.core.leases.maps.members, "two votes"))
+        node.run(until(lambda: other.app.me not in node.app.core.ownership.live(), "two is gone"))
+        assert "node two is down or cannot be reached" in (await verify())[1]

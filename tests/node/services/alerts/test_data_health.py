@@ -1,0 +1,176 @@
+"""Without any rule or receiver, the health of a mesh of two real nodes says when data is missing."""
+
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from typing import Any
+
+import aiohttp
+import pytest
+
+from node.client.client import Client, encode
+from node.schema import MeshHealth, Task
+from tests.node.running import RunningNode, ready
+from tests.node.services.alerts.inbox import configure, firing
+from tests.node.services.alerts.test_alerts import collect
+from tests.scenarios.mesh import until
+
+NEVER = "0 0 1 1 *"
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[RunningNode, RunningNode]]:
+    root = tmp_path_factory.mktemp("health")
+    with (
+        closing(RunningNode(root, "a")) as first,
+        closing(RunningNode(root, "b", join=first.token)) as second,
+    ):
+        first.run(ready(first.app, second.app))
+        yield first, second
+
+
+@pytest.fixture
+async def client(nodes: tuple[RunningNode, ...], monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Client]:
+    """Commands ask the other node. Each test must leave the mesh healthy."""
+    monkeypatch.setenv("COLLECT_URL", nodes[1].url)
+    async with Client([nodes[0].url]) as made:
+        await configure(made, {"wait": 0, "resolve_after": 0})
+        await health_becomes(nodes, "good")
+        yield made
+        await health_becomes(nodes, "good")
+
+
+async def health_becomes(nodes: tuple[RunningNode, ...], state: str, text: str = "") -> None:
+    for node in nodes:
+        async with Client([node.url]) as client:
+
+            async def matches(client: Client = client) -> bool:
+                health = (await client.cluster()).health
+                return health is not None and health.state == state and text in str(health.concerns)
+
+            await until(matches, f"node {node.name} says {state} {text}")
+
+
+async def run_once(client: Client, name: str) -> Task:
+    before = len(await client.runs(name))
+    await client.control(name, "run")
+
+    async def ended() -> bool:
+        return sum(run.finished_at is not None for run in await client.runs(name)) > before
+
+    await until(ended, f"a run of {name} has ended")
+    return await client.task(name)
+
+
+async def read_metrics(nodes: tuple[RunningNode, ...], series: str) -> list[float]:
+    values = []
+    async with aiohttp.ClientSession() as session:
+        for node in nodes:
+            async with session.get(f"{node.url}/metrics", headers=node.headers) as answer:
+                lines = (await answer.text()).splitlines()
+            values += [float(line.split()[-1]) for line in lines if line.startswith(series)]
+    return values
+
+
+def copy_lines(name: str, **more: Any) -> dict[str, Any]:
+    source, sink = {"plugin": "jsonl", "path": f"{name}.jsonl"}, {"plugin": "jsonl", "path": name}
+    return {"name": name, "source": source, "sink": sink, **more}
+
+
+async def test_tasks_that_no_node_can_run(
+    nodes: tuple[RunningNode, ...], client: Client, capsys: pytest.CaptureFixture[str]
+) -> None:
+    plain = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}
+    await client.submit({**plain, "name": "gpu", "schedule": NEVER, "placement": {"labels": {"gpu": "yes"}}})
+    await health_becomes(
+        nodes, "failing", "gpu: no node can run it: node a (and 1 more) has label gpu=(none)"
+    )
+    for command in ("show gpu", "why gpu", "doctor", "cluster"):
+        await collect(command)
+        assert "no node can run it: node a (and 1 more) has label gpu" in "".join(capsys.readouterr()), (
+            command
+        )
+    assert await read_metrics(nodes, 'collect_health{state="failing"}') == [1, 1]
+    await client.control("gpu", "pause")
+    await health_becomes(nodes, "good")
+
+    for node in nodes:
+        await client.control_node(node.name, "pause")
+    await client.submit_batch(b"\n".join([encode(plain)] * 300))
+    await firing(client, "300 tasks: no node can run it: node a (and 1 more) is paused")
+    for node in nodes:
+        await client.control_node(node.name, "resume")
+
+
+async def test_a_scheduled_task_is_failing_until_a_run_succeeds(
+    nodes: tuple[RunningNode, ...], client: Client, capsys: pytest.CaptureFixture[str]
+) -> None:
+    source = nodes[0].root / "feed.jsonl"
+    source.write_text('{"id": 1}\n')
+    await client.submit(copy_lines("feed", schedule=NEVER, expect={"records": 2}))
+    assert (await run_once(client, "feed")).last_run == "failed"
+    await health_becomes(nodes, "failing", "feed failed")
+    assert [task.name for task in (await client.tasks(state=["failed"])).items] == ["feed"]
+
+    async def counted() -> bool:
+        return (await client.cluster()).tasks.get("failed") == 1
+
+    await until(counted, "the task counts as failed")
+    assert sum(await read_metrics(nodes, 'collect_tasks{state="failed"')) == 1
+    assert await collect("report feed") == 0
+    assert "failing" in capsys.readouterr().out
+    for action in ("cancel", "delete"):
+        assert await collect(f"{action} --state failed --yes") == 0
+    assert (await client.task("feed")).state == "scheduled"
+
+    source.write_text('{"id": 1}\n{"id": 2}\n')
+    await run_once(client, "feed")
+    assert (await client.tasks(state=["failed"])).items == []
+
+
+@pytest.mark.parametrize("remedy", ["replay", "discard"])
+async def test_dead_letters_outlast_later_runs(
+    nodes: tuple[RunningNode, ...], client: Client, remedy: str
+) -> None:
+    source = nodes[0].root / f"{remedy}.jsonl"
+    source.write_text('{"id": 1}\nbroken\nbroken too\n')
+    await client.submit(copy_lines(remedy, mode="incremental", schedule=NEVER))
+    await run_once(client, remedy)
+    with source.open("a") as file:
+        file.write('{"id": 4}\n')
+    task = await run_once(client, remedy)
+    assert (task.last_run, task.dead_letters) == ("succeeded", 2)
+    await client.control(remedy, "pause")
+    letters = [{"id": letter.id, "record": {"id": 0}} for letter in (await client.dead_letters(remedy)).items]
+    await health_becomes(nodes, "impaired", f"{remedy}: 2 dead letters")
+    await client.control(remedy, "resume")
+
+    await client.control(remedy, "retry", {"letters": letters[:1]})
+    await health_becomes(nodes, "impaired", f"{remedy}: 1 dead letter'")
+    if remedy == "replay":
+        await client.control(remedy, "retry", {"letters": letters[1:]})
+    else:
+        assert await collect("errors discard --discard --yes") == 0
+        assert (await client.dead_letters(remedy)).items == []
+
+
+async def test_a_tenant_learns_only_of_its_own_tasks(nodes: tuple[RunningNode, ...], client: Client) -> None:
+    tokens = {}
+    for tenant in ("north", "south"):
+        assert await collect(f"tenant create {tenant} --url {nodes[0].url}") == 0
+        tokens[tenant] = (await client.create_access_token(tenant, role="operator", tenant=tenant)).token
+    failing = {
+        "source": {"plugin": "bench", "records": 1},
+        "sink": {"plugin": "discard"},
+        "expect": {"records": 2},
+    }
+    task = await client.submit({**failing, "name": "secret-plan", "tenant": "north"})
+    await health_becomes(nodes, "failing", "tenant north: task secret-plan failed")
+    async with (
+        Client([nodes[0].url], tokens["north"]) as north,
+        Client([nodes[0].url], tokens["south"]) as south,
+    ):
+        own, other = await north.cluster(), await south.cluster()
+    assert own.health is not None
+    assert (own.health.state, own.health.concerns[0].what[:23]) == ("failing", "task secret-plan failed")
+    assert (other.health, other.warnings) == (MeshHealth(state="good", summary="all nodes work"), [])
+    await client.delete(task.id)

@@ -1,0 +1,108 @@
+"""Which runs count as stalled. The real scheduler runs on a clock that the test moves."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.core.protocol.jobs import Counts
+from node.services.alerts import stalls
+from node.services.alerts.scan import Scan
+from node.services.alerts.settings import SETTINGS
+from tests.node.core.desk import Desk, spec
+from tests.node.host import host_of
+
+STREAM: dict[str, Any] = {"source": {"plugin": "solo", "idle": "never"}, "mode": "incremental"}
+MINUTES = range(1, 9)
+"""Long enough for a run to stall, and then the queue behind it."""
+
+
+class Watch:
+    """One node with a single place for jobs."""
+
+    def __init__(self, desk: Desk, scan: Scan) -> None:
+        self.desk, self._scan = desk, scan
+
+    async def scan_after_a_minute(self) -> dict[str | None, str]:
+        """Return task -> text for the stalled tasks. Call it right after the jobs have reported."""
+        await self._scan.run(())
+        self.desk.step(60, pace=60)
+        groups = [group for group in self._scan.groups or () if group.rule == "stalled"]
+        return {example.task: example.text for group in groups for example in group.examples}
+
+
+@pytest.fixture
+async def watch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Watch]:
+    desk = Desk(concurrency=1)
+    desk.join()
+    monkeypatch.setattr(stalls, "boottime", lambda: desk.now)
+    monkeypatch.setattr(stalls, "wall_ms", lambda: desk.wall)
+    async with host_of(desk, tmp_path) as host:
+        host.settings.declare(SETTINGS)
+        scan = Scan(host)
+        host.rpc.serve({"alert-idle-time": scan.stalls.report_idle_time})
+        yield Watch(desk, scan)
+
+
+@pytest.mark.parametrize("source", ["solo", "many"])
+async def test_a_job_that_never_reports_is_stalled_until_it_is_paused(watch: Watch, source: str) -> None:
+    (task,) = watch.desk.submit(spec(source))
+    scans = [await watch.scan_after_a_minute() for _ in MINUTES]
+    assert (scans[2], list(scans[-1])) == ({}, [task])
+    watch.desk.wish(task, "pause")
+    assert await watch.scan_after_a_minute() == {}
+
+
+async def test_reports_without_new_records_are_no_progress(watch: Watch) -> None:
+    (task,) = watch.desk.submit(spec())
+    for _ in MINUTES:
+        watch.desk.end(watch.desk.one("solo"), "progress", written=5, position=5)
+        stalled = await watch.scan_after_a_minute()
+    assert stalled == {task: "no progress for more than 3 min: the source or a sink does not answer"}
+    watch.desk.end(watch.desk.one("solo"), "progress", written=6, position=6)
+    assert await watch.scan_after_a_minute() == {}
+
+
+async def test_attempts_that_read_the_same_records_again_are_no_progress(watch: Watch) -> None:
+    (task,) = watch.desk.submit(spec(retry={"attempts": 100, "strategy": "fixed"}))
+    for attempt in MINUTES:
+        job = watch.desk.one("solo")
+        watch.desk.end(job, "progress", counts=Counts(read=9 - attempt % 2), attempt=attempt)
+        await watch.scan_after_a_minute()
+        watch.desk.end(job, "failed", error="the sink is full", attempt=attempt)
+        stalled = await watch.scan_after_a_minute()
+    assert stalled == {task: "no progress for more than 3 min: the sink is full"}
+
+
+async def test_a_task_may_wait_behind_a_run_that_progresses(watch: Watch) -> None:
+    watch.desk.submit(spec())
+    watch.desk.submit(spec(), spec(mode="incremental"))
+    for minute in MINUTES:
+        watch.desk.end(watch.desk.one("solo"), "progress", written=minute, position=minute)
+        assert await watch.scan_after_a_minute() == {}
+
+
+async def test_an_idle_stream_is_fine_but_the_tasks_that_wait_for_its_place_are_not(watch: Watch) -> None:
+    watch.desk.submit(spec(**STREAM))
+    waiting = watch.desk.submit(spec(), spec(mode="incremental"))
+    for _ in MINUTES:
+        watch.desk.end(watch.desk.one("solo"), "progress", written=5, position=5, reached=5)
+        stalled = await watch.scan_after_a_minute()
+    assert stalled == dict.fromkeys(waiting, f"no progress for more than 3 min: {stalls.QUEUE_STUCK}")
+
+
+@pytest.mark.parametrize("reports", [True, False])
+async def test_a_stream_that_cannot_commit_or_falls_silent_is_stalled(watch: Watch, *, reports: bool) -> None:
+    (task,) = watch.desk.submit(spec(**STREAM))
+    watch.desk.end(watch.desk.one("solo"), "progress", written=5, position=5, reached=5)
+    for _ in MINUTES:
+        if reports:
+            watch.desk.end(watch.desk.one("solo"), "progress", counts=Counts(7, 5), position=5, reached=7)
+        stalled = await watch.scan_after_a_minute()
+    assert list(stalled) == [task]
+
+
+async def test_a_very_low_rate_limit_is_no_stall(watch: Watch) -> None:
+    watch.desk.submit(spec(mode="incremental", limits={"rate": 1 / 3600}))
+    assert [await watch.scan_after_a_minute() for _ in MINUTES][-1] == {}
