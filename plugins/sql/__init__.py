@@ -12,8 +12,9 @@
     values       turns values of databases into JSON values
 
 Reading. `relation` describes a table, a view or a query. `shards` cuts it into ranges of its key, `scan` reads a range
-page by page, and `choice` leaves out the rows that a range or a cursor does not select. `ties` finds the rows that a
-cursor cannot tell apart. `binlog` reads the log of changes.
+page by page in the order that `keyset` defines, and `choice` leaves out the rows that a range or a cursor does not
+select. `ties` finds the upper bound of an incremental run and the rows at that bound, and `horizon` keeps the cursor
+below open transactions. `binlog` reads the log of changes.
 
 Writing. `columns` creates tables and changes them as records need it, with the types that `kinds` chooses. `writer`
 writes the records of a shard, `state` the positions of the shards, and `publish` publishes the rows of a finished run,

@@ -142,7 +142,7 @@ class MysqlChanges:
         if context.resume is None:
             yield [], place  # so that another attempt continues from the same place
         if place.copying:
-            async for portion in Scan(db, one, one.key).portions(place.after, None, context.batch_records):
+            async for portion in Scan(db, one, one.order).portions(place.after, None, context.batch_records):
                 place = msgspec.structs.replace(place, after=portion.end)
                 yield [{**record, CHANGE: "read"} for record in portion.records], place
             place = msgspec.structs.replace(place, copying=False, after=None)
@@ -160,7 +160,7 @@ async def _current(db: "Mysql", one: Relation, rows: "Mapping[tuple[Any, ...], C
     """The rows with these keys as they are now. Deleted rows come first, with their keys only."""
     if not rows:
         return []
-    scan = Scan(db, one, one.key, [matching(db, one.key, rows)])
+    scan = Scan(db, one, one.order, [matching(db, one.key, rows)])
     present: dict[tuple[Any, ...], Record] = {}
     async for portion in scan.portions(None, None, len(rows)):
         present |= {tuple(record[column.name] for column in one.key): record for record in portion.records}

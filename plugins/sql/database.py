@@ -6,6 +6,7 @@ the statement holds: quoted names and queries of users may contain `?`, `%` and 
 
 import abc
 import contextlib
+import functools
 import re
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple, Self
@@ -22,6 +23,8 @@ KINDS = (
 )  # fmt: skip
 KIND = re.compile(rf"({'|'.join(KINDS)})(\( *[0-9]{{1,4}} *(, *[0-9]{{1,4}} *)?\))?")
 """All that may name the type of a column: a kind, and digits in brackets."""
+ALIAS = "collect_query"
+"""The name that a source gives its table or query in FROM."""
 
 Row = Sequence[Any]
 
@@ -46,14 +49,70 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
     nullable: bool = True
     is_array: bool = False
     json: Callable[[Any], Any] | None = None
+    key_type: str = ""
+    """What the dialect's `sort_key` has to know about the type."""
+    members: int = 0
+    """At least the number of members of a MySQL ENUM. 0 for other types, and if the number is unknown."""
+
+
+class SortKey(msgspec.Struct, frozen=True, kw_only=True):
+    """How rows are sorted and compared by one column. See `plugins.sql.keyset`."""
+
+    expression: str
+    """The SQL to sort by and to compare."""
+    select: str
+    """The SQL that reads the exact value of `expression`."""
+    decode: Callable[[Any], Any] | None
+    """Turns the result of `select` into a JSON value other than a list. None if it is one already."""
+    bind: Callable[[Any], tuple[str, Any]]
+    """Returns the SQL and the parameter that stand for a decoded value in a comparison."""
+    nullable: bool
+    descending: bool = False
+    arithmetic: bool = True
+    """Whether the column can be compared with any integer that is near its values."""
+    cast: str = ""
+    """A type to which `expression` is cast in comparisons, because its own type may have no operators."""
+    collated: bool = False
+    """Whether `expression` names a collation. SQLite then uses no index for a comparison of rows."""
+    untyped: bool = False
+    """Whether each value has its own type. In a UNION, SQLite then converts values to compare them but not to sort
+    them, unless the expression has a "+" before it.
+    """
+    operators: str = ""
+    """The schema of the comparison operators, if it may not be on the search path."""
+    members: int = 0
+    """If not 0, the values are the integers up to this one, and an index is only used for a list of values."""
+    max_length: int = 0
+    """If not 0, the database does not sort values correctly that have more characters than this."""
+
+
+class OpenTransaction(NamedTuple):
+    """A transaction of another session. Times are in nanoseconds since the epoch, by the server's clock.
+
+    `process`: the id of its session, if it has one. `writes`: it has begun to change the relations in question.
+    `began`: None if the server does not show it. `utc_offset`: that of the server's time zone.
+    """
+
+    id: str
+    process: int | None
+    writes: bool
+    began: int | None
+    now: int
+    utc_offset: int
 
 
 class Index(NamedTuple):
-    """An index of a table. `solid`: none of its columns allows nulls."""
+    """An index of a table. `solid`: none of its columns allows nulls.
+
+    `descending`: the columns that it sorts downwards. `collations`: pairs of a column and the quoted name of its
+    collation, where that may differ from the column's own.
+    """
 
     columns: tuple[str, ...]
     unique: bool
     solid: bool = False
+    descending: tuple[str, ...] = ()
+    collations: tuple[tuple[str, str], ...] = ()
 
 
 class Table(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,6 +123,10 @@ class Table(msgspec.Struct, frozen=True, kw_only=True):
     columns: Mapping[str, Column]
     key: tuple[str, ...] = ()
     indexes: Sequence[Index] = ()
+    prefix_indexes: Sequence[Index] = ()
+    """MySQL indexes that hold only the beginning of a column. They order nothing, but a unique one identifies rows."""
+    inherited: bool = False
+    """Whether a SELECT also returns rows of child tables, to which the indexes and constraints do not apply."""
 
 
 class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,6 +188,12 @@ class Database(abc.ABC):
     """The name to show in messages."""
     hidden: ClassVar[str] = ""
     """A column that identifies the rows of a table, but is not among its columns. "": there is none."""
+    nulls_last: ClassVar[bool] = False
+    """Whether an ascending ORDER BY puts NULL after all values."""
+    null_test: ClassVar[str] = "IS NULL"
+    """Follows an expression, and is true only if the expression is NULL."""
+    row_comparisons: ClassVar[bool] = True
+    """Whether an index is used for `(a, b) > (x, y)`."""
 
     types: Mapping[str, str]
     """Kind -> the type of a new column. "name": short text that a key can hold."""
@@ -154,6 +223,20 @@ class Database(abc.ABC):
     @abc.abstractmethod
     def bound(self, column: Column, value: Any) -> tuple[str, Any]:
         """The SQL and the value that stand for a JSON value when it is compared with `column`."""
+
+    def sort_key(self, column: Column) -> SortKey:
+        """Describe how to page by this column. Dialects override this for types whose JSON values do not serve."""
+        return SortKey(
+            expression=f"{ALIAS}.{column.quoted}",  # in ORDER BY, the bare name would mean the selected value
+            select=column.select,
+            decode=column.json,
+            bind=functools.partial(self.bound, column),
+            nullable=column.nullable,
+        )
+
+    async def find_open_transactions(self, sources: Sequence[str]) -> Sequence[OpenTransaction]:  # noqa: ARG002 -- for others
+        """List the open transactions that the server shows. `sources`: the SQL after FROM of some relations."""
+        return ()
 
     @abc.abstractmethod
     async def run(self, statement: str, *values: Any) -> None:
@@ -272,7 +355,11 @@ class Database(abc.ABC):
 
     @contextlib.asynccontextmanager
     async def transaction(self, *, read_only: bool = False) -> AsyncIterator[None]:
-        """Commits at the end of the block. An error or a cancellation rolls it back."""
+        """Commits at the end of the block. An error or a cancellation rolls it back.
+
+        A read-only transaction is always rolled back, because servers allow some changes even there. For example,
+        PostgreSQL 15 lets it delete large objects.
+        """
         await self.begin(read_only=read_only)
         try:
             yield
@@ -280,7 +367,7 @@ class Database(abc.ABC):
             with contextlib.suppress(CollectError):
                 await self.end(commit=False)
             raise
-        await self.end(commit=True)
+        await self.end(commit=not read_only)
 
     @contextlib.asynccontextmanager
     async def savepoint(self, *, keep: bool = True) -> AsyncIterator[None]:

@@ -5,6 +5,7 @@ Values are sent as literals that the driver escapes. Never give it a dict of val
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are escaped
 
+import array
 import contextlib
 import logging
 import re
@@ -23,7 +24,18 @@ from asyncmy.cursors import SSCursor
 from plugins import ordering
 from plugins.api import CollectError, Permanent, Retryable
 from plugins.digits import from_json, text_of, to_json
-from plugins.sql.database import VALUE, Column, Condition, Database, Index, Page, Row, Table, WriteRules
+from plugins.sql.database import (
+    VALUE,
+    Column,
+    Condition,
+    Database,
+    Index,
+    Page,
+    Row,
+    SortKey,
+    Table,
+    WriteRules,
+)
 from plugins.sql.kinds import INT64
 from plugins.sql.place import Access, shown, tls_context, unreachable
 from plugins.sql.values import (
@@ -58,6 +70,17 @@ PACKET_HEADER = 16
 """Bytes of max_allowed_packet that are left for the protocol."""
 GUARD = 7_140_921
 """An arbitrary number by which the overflow of `Mysql.on_conflict` is recognised in the server's message."""
+MAX_SCALE = 30
+"""The most digits after the point that a column can declare."""
+MAX_KEY_LENGTH = 3072
+"""The most characters in a value of a key. No index holds more, and `_READING` lets the server sort that many."""
+_READING = """
+SET max_sort_length = 16384, sort_buffer_size = CAST(greatest(@@sort_buffer_size, 2097152) AS UNSIGNED),
+sql_mode = concat(replace(replace(replace(replace(@@sql_mode, 'TRADITIONAL', ''), 'NO_ZERO_DATE', ''),
+                  'NO_ZERO_IN_DATE', ''), 'EMPTY_STRING_IS_NULL', ''), ',ALLOW_INVALID_DATES')"""
+"""Settings of a session that reads. By default the server sorts by the first 1024 bytes of a value only, and refuses to
+compare a column with a zero date that the column holds.
+"""
 
 logging.getLogger("asyncmy").setLevel(logging.ERROR)  # it logs each warning of the server
 
@@ -173,6 +196,8 @@ class Mysql(Database):
     longest = 64
     share = " LOCK IN SHARE MODE"
     table_options = " CHARACTER SET utf8mb4"
+    null_test = "<=> NULL"  # IS NULL is also true of a zero date
+    row_comparisons = False
 
     def __init__(self, access: Access) -> None:
         self.where = str(access.place)
@@ -182,6 +207,8 @@ class Mysql(Database):
         self._busy = False
         self._mariadb = False
         self._max_packet = 0
+        self._reading: Any = None
+        """The driver's connection that has the settings `_READING`."""
 
     async def connect(self) -> Self:
         place, timeout = self._access.place, self._access.timeout
@@ -219,7 +246,31 @@ class Mysql(Database):
             return VALUE, Decimal(str(value))
         if column.kind == "binary":
             return VALUE, from_base64(value)
+        if column.key_type.startswith(("float", "double")) and isinstance(value, float):
+            return VALUE, _as_stored(value, column.key_type)
         return VALUE, value.removesuffix("Z") if column.kind in INSTANTS else value
+
+    def sort_key(self, column: Column) -> SortKey:
+        """ENUM and SET are sorted by their numbers, so positions hold these numbers."""
+        key = super().sort_key(column)
+        changes: dict[str, Any] = {"arithmetic": not column.key_type}  # the year 24 would mean 2024
+        if column.key_type in ("enum", "set"):
+            changes |= {
+                "select": f"CAST({column.quoted} AS UNSIGNED)",
+                "decode": None,
+                "members": column.members,
+            }
+            changes["bind"] = _bind_number
+        elif column.kind == "number":
+            changes |= {"select": f"({column.quoted} + 0e0)", "decode": None, "bind": _bind_number}
+        elif column.kind == "time":
+            changes["bind"] = lambda text: (f"CAST({VALUE} AS TIME(6))", text)
+        elif column.kind == "json":
+            text = f"CAST({column.quoted} AS CHAR)"
+            changes |= {"expression": text, "select": text, "decode": None}
+        if column.long or (column.kind in ("text", "binary") and (column.room or 0) > MAX_KEY_LENGTH):
+            changes["max_length"] = MAX_KEY_LENGTH
+        return msgspec.structs.replace(key, **changes)
 
     async def run(self, statement: str, *values: Any) -> None:
         with self.explained():
@@ -249,6 +300,9 @@ class Mysql(Database):
         return Page(rows, cut=True)
 
     async def begin(self, *, read_only: bool) -> None:
+        if read_only and self._reading is not self.connection:
+            await self.run(_READING)
+            self._reading = self.connection
         await self.run("START TRANSACTION READ ONLY" if read_only else "START TRANSACTION")
 
     async def end(self, *, commit: bool) -> None:
@@ -263,7 +317,8 @@ class Mysql(Database):
 
     async def tables(self, schema: str | None) -> dict[str, int | None]:
         statement = (
-            "SELECT table_name, table_rows FROM information_schema.tables WHERE table_type = 'BASE TABLE' "
+            "SELECT table_name, table_rows FROM information_schema.tables "
+            "WHERE table_type IN ('BASE TABLE', 'SYSTEM VERSIONED') "
             f"AND table_schema = coalesce({VALUE}, DATABASE()) ORDER BY table_name"
         )
         found = await self.rows(statement, schema)
@@ -279,12 +334,19 @@ class Mysql(Database):
             raise
         for column in await self._json_columns(schema, name):
             columns[column] = msgspec.structs.replace(columns[column], kind="json", json=from_json)
-        indexes = _indexes(await self.rows(f"SHOW INDEX FROM {source}"))
+        if any(column.key_type == "enum" for column in columns.values()):
+            for column, declared, *_ in await self.rows(f"SHOW COLUMNS FROM {source}"):
+                if column in columns and columns[column].key_type == "enum":
+                    columns[column] = msgspec.structs.replace(
+                        columns[column], members=declared.count("','") + 1
+                    )
+        indexes, prefix_indexes = _indexes(await self.rows(f"SHOW INDEX FROM {source}"))
         primary = indexes.pop("PRIMARY", None)
         return Table(
             columns=columns,
             key=primary.columns if primary else (),
             indexes=[*filter(None, [primary]), *indexes.values()],
+            prefix_indexes=[*prefix_indexes.values()],
         )
 
     async def columns(self, source: str) -> Sequence[Column]:
@@ -434,6 +496,7 @@ class Mysql(Database):
             room=_room(field),
             type=FIXED if code == TYPE.STRING and field.charsetnr == BINARY else "",
             nullable=not field.flags & FLAG.NOT_NULL,
+            key_type=_key_type(field),
             json=json,
         )
 
@@ -522,17 +585,45 @@ def _number(error: BaseException | None) -> int:
     return number if isinstance(number, int) else 0
 
 
-def _indexes(rows: Sequence[Row]) -> dict[str, Index]:
-    """From SHOW INDEX: table, non-unique, name, place, column, collation, cardinality, part, packed, null."""
-    found: dict[str, list[Row]] = {}
+def _bind_number(number: float) -> tuple[str, Any]:
+    return VALUE, number
+
+
+def _as_stored(value: float, key_type: str) -> float:
+    """Return the double that a column holds when it shows this value, because that is what the server compares.
+
+    A FLOAT has single precision. A DOUBLE(m, d) rounds its fraction separately, so 1.14 is 1.1400000000000001.
+    """
+    if key_type == "float":
+        return float(array.array("f", [value])[0]) if abs(value) < 3.4028235e38 else value
+    scale = int(key_type.split()[1])
+    whole, fraction = divmod(value, 1)
+    return whole + round(fraction * 10**scale) / 10**scale if round(value, scale) == value else value
+
+
+def _key_type(field: Any) -> str:
+    """Name the types that `Mysql.sort_key` treats specially."""
+    if field.flags & (FLAG.ENUM | FLAG.SET):
+        return "enum" if field.flags & FLAG.ENUM else "set"
+    if field.type_code == TYPE.DOUBLE and field.scale <= MAX_SCALE:
+        return f"double {field.scale}"
+    return {TYPE.FLOAT: "float", TYPE.YEAR: "year", TYPE.BIT: "bit"}.get(field.type_code, "")
+
+
+def _indexes(rows: Sequence[Row]) -> tuple[dict[str, Index], dict[str, Index]]:
+    """Return the indexes of whole columns, and those with a prefix of a column, by their names.
+
+    `rows`: from SHOW INDEX: table, non-unique, name, place, column, direction, cardinality, prefix, packed, null.
+    """
+    parts_of: dict[str, list[Row]] = {}
     for row in rows:
-        found.setdefault(row[2], []).append(row)
-    return {
-        name: Index(
+        parts_of.setdefault(row[2], []).append(row)
+    whole, prefixed = dict[str, Index](), dict[str, Index]()
+    for name, parts in parts_of.items():
+        (prefixed if any(part[7] for part in parts) else whole)[name] = Index(
             tuple(part[4] for part in parts),
             unique=not parts[0][1],
             solid=not any(part[9] == "YES" for part in parts),
+            descending=tuple(part[4] for part in parts if part[5] == "D"),
         )
-        for name, parts in found.items()
-        if not any(part[7] for part in parts)  # an index of prefixes orders nothing
-    }
+    return whole, prefixed

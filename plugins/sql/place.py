@@ -9,6 +9,7 @@ import msgspec
 
 from plugins.api import CollectError, Retryable
 from plugins.net import certificate_error
+from plugins.sql.database import ALIAS
 
 Dialect = Literal["mysql", "postgresql", "sqlite"]
 SCHEMES: dict[str, Dialect] = {
@@ -19,7 +20,7 @@ SCHEMES: dict[str, Dialect] = {
     "sqlite": "sqlite",
 }
 EXAMPLES = ["mysql://user@host/database", "postgresql://user@host/database", "sqlite:root:path"]
-AROUND = ") AS collect_query"
+AROUND = f") AS {ALIAS}"
 """Follows a query, which is put in parentheses so that it can only be one statement that returns rows."""
 PORTS = {"mysql": 3306, "postgresql": 5432}
 

@@ -25,8 +25,10 @@ from plugins.sql.database import (
     Condition,
     Database,
     Index,
+    OpenTransaction,
     Page,
     Row,
+    SortKey,
     Table,
     WriteRules,
     upserting,
@@ -96,6 +98,8 @@ class Postgresql(Database):
 
     name = "PostgreSQL"
     longest = 63
+    nulls_last = True
+    null_test = "IS NOT DISTINCT FROM NULL"  # IS NULL is also true of a composite value whose fields are null
     types = {  # noqa: RUF012 -- nobody changes it
         "name": "text",
         "boolean": "boolean",
@@ -115,6 +119,8 @@ class Postgresql(Database):
         self.where = str(access.place)
         self._access = access
         self._connection: Any = None
+        self._operators: dict[str, str] = {}
+        """Type -> the schema of its comparison operators, for the types of extensions that `columns` has met."""
 
     async def connect(self) -> Self:
         access, place = self._access, self._access.place
@@ -144,6 +150,36 @@ class Postgresql(Database):
             return f"decode({VALUE}::text, 'base64')", value
         return f"{VALUE}::text::{column.type}", str(value)
 
+    def sort_key(self, column: Column) -> SortKey:
+        """A position holds the text of the value, unless its JSON form is exact. The server casts it back."""
+        key = super().sort_key(column)
+        if column.kind == "json":
+            key = msgspec.structs.replace(key, select=f"{column.quoted}::text", decode=None)
+        elif column.kind.startswith("decimal") and (number := column.json) is not None:
+            key = msgspec.structs.replace(key, decode=lambda text: text if text == "NaN" else number(text))
+        if column.kind in ("binary", "integer"):
+            return msgspec.structs.replace(key, arithmetic=not column.key_type.endswith('."oid"'))
+        return msgspec.structs.replace(
+            key,
+            cast=""
+            if column.key_type.startswith('"pg_catalog".')
+            else column.key_type,  # for a domain over an enum
+            bind=lambda value: (f"{VALUE}::text::{column.key_type}", str(value)),
+            operators=self._operators.get(column.key_type, ""),
+        )
+
+    async def find_open_transactions(self, sources: Sequence[str]) -> Sequence[OpenTransaction]:
+        """Every user can see locks. The start of another user's transaction needs the role pg_read_all_stats."""
+        try:
+            async with self.transaction(read_only=True):
+                for source in sources:  # locks the tables behind views, queries and partitioned tables
+                    await self.rows(f"SELECT 1 FROM {source} LIMIT 0")
+                return [OpenTransaction(*row) for row in await self.rows(_OPEN_TRANSACTIONS)]
+        except Permanent as error:
+            if error.code != "permission":
+                raise
+            return ()
+
     async def run(self, statement: str, *values: Any) -> None:
         with self._explained():
             await self._connection.execute(_numbered(statement), *values)
@@ -172,6 +208,7 @@ class Postgresql(Database):
         with self._explained():
             await self._connection.execute(
                 f"BEGIN {'READ ONLY' if read_only else ''}; SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = ISO;"
+                "SET LOCAL extra_float_digits = 3;"
                 f"SET LOCAL IntervalStyle = iso_8601; SET LOCAL statement_timeout = {self._access.timeout * 1000:.0f}"
             )
 
@@ -187,7 +224,9 @@ class Postgresql(Database):
     async def tables(self, schema: str | None) -> dict[str, int | None]:
         statement = (
             "SELECT relname, nullif(reltuples, -1)::int8 FROM pg_class "
-            "WHERE relkind IN ('r', 'p') AND NOT relispartition "
+            "WHERE relkind IN ('r', 'p') AND NOT (relispartition AND relnamespace IN ("
+            "SELECT parent.relnamespace FROM pg_inherits JOIN pg_class parent ON parent.oid = inhparent "
+            "WHERE inhrelid = pg_class.oid)) "
             f"AND relnamespace = coalesce({VALUE}::text, current_schema()::text)::regnamespace ORDER BY relname"
         )
         found = await self.rows(statement, schema and self.quoted(schema))
@@ -204,21 +243,28 @@ class Postgresql(Database):
         )
         known = {column: (modifier, solid) for column, modifier, solid in modifiers}
         columns = [_exact(column, *known[column.name]) for column in await self.columns(source)]
-        indexes = [
-            (primary, Index(tuple(names), unique, solid=all(known[part][1] for part in names)))
-            for names, unique, primary in await self.rows(_INDEXES, found)
-        ]
+        indexes = []
+        for names, unique, primary, downwards, collations in await self.rows(_INDEXES, found):
+            descending = tuple(itertools.compress(names, downwards))
+            collated = tuple(pair for pair in zip(names, collations, strict=True) if pair[1])
+            solid = all(known[part][1] for part in names)
+            indexes.append((primary, Index(tuple(names), unique, solid, descending, collated)))
         return Table(
             columns={column.name: column for column in columns},
             key=next((index.columns for primary, index in indexes if primary), ()),
             indexes=[index for _, index in indexes],
+            inherited=bool(await self.rows(_CHILD_TABLES, found)),
         )
 
     async def columns(self, source: str) -> Sequence[Column]:
         """The server refuses to prepare more than one statement, so `source` cannot hold a second one."""
         with self._explained():
             prepared = await self._connection.prepare(f"SELECT * FROM {source}")
-            return [self._column(found.name, found.type) for found in prepared.get_attributes()]
+        attributes = prepared.get_attributes()
+        if types := [found.type.oid for found in attributes if found.type.schema != "pg_catalog"]:
+            for schema, name, operators in await self.rows(_OPERATORS, types):
+                self._operators[self.quoted(schema, name)] = self.quoted(operators)
+        return [self._column(found.name, found.type) for found in attributes]
 
     async def define(self, statement: str) -> None:
         await self.run(statement)
@@ -342,6 +388,7 @@ class Postgresql(Database):
             long=long,
             is_array=of.kind == "array",
             room=_ROOM.get(of.name),
+            key_type=self.quoted(of.schema, of.name.removesuffix("[]")) + "[]" * of.name.endswith("[]"),
             json=json,
         )
 
@@ -364,10 +411,36 @@ class Postgresql(Database):
 
 
 _INDEXES = f"""
-SELECT array(SELECT attname::text FROM unnest(indkey[0:indnkeyatts - 1]) WITH ORDINALITY AS part(number, place)
-             JOIN pg_attribute ON attrelid = indrelid AND attnum = number ORDER BY place),
-       indisunique, indisprimary
-FROM pg_index WHERE indrelid = {VALUE}::int8::oid AND indisvalid AND indpred IS NULL AND indexprs IS NULL"""
+SELECT array_agg(attname::text ORDER BY place), indisunique, indisprimary,
+       array_agg(indoption[place - 1] & 1 = 1 ORDER BY place),
+       array_agg((SELECT collnamespace::regnamespace || '.' || quote_ident(collname) FROM pg_collation
+                  WHERE oid = indcollation[place - 1] AND oid <> attcollation) ORDER BY place)
+FROM pg_index, unnest(indkey[0:indnkeyatts - 1]) WITH ORDINALITY AS part(number, place), pg_attribute
+WHERE indrelid = {VALUE}::int8::oid AND indisvalid AND indpred IS NULL AND indexprs IS NULL
+  AND attrelid = indrelid AND attnum = number
+GROUP BY indexrelid, indisunique, indisprimary ORDER BY indexrelid"""
+_CHILD_TABLES = f"""
+SELECT 1 FROM pg_inherits JOIN pg_class ON oid = inhrelid WHERE inhparent = {VALUE}::int8::oid AND NOT relispartition"""
+_OPERATORS = f"""
+SELECT typnamespace.nspname, typname, oprnamespace.nspname
+FROM pg_operator JOIN pg_type ON pg_type.oid = oprleft
+JOIN pg_namespace typnamespace ON typnamespace.oid = pg_type.typnamespace
+JOIN pg_namespace oprnamespace ON oprnamespace.oid = pg_operator.oprnamespace
+WHERE oprname = '>' AND oprright = oprleft AND oprleft = ANY({VALUE}::oid[])
+  AND NOT pg_operator_is_visible(pg_operator.oid)"""
+_OPEN_TRANSACTIONS = """
+WITH locks AS (SELECT * FROM pg_locks WHERE granted),
+sources AS (SELECT database, relation FROM locks JOIN pg_class ON oid = relation
+            WHERE pid = pg_backend_pid() AND relkind IN ('r', 'p', 'f') AND relnamespace <> 'pg_catalog'::regnamespace),
+others AS (SELECT virtualtransaction, pid,
+                  bool_or(mode = 'RowExclusiveLock' AND (database, relation) IN (SELECT * FROM sources)) AS writes
+           FROM locks WHERE pid IS DISTINCT FROM pg_backend_pid() GROUP BY 1, 2)
+SELECT virtualtransaction, pid, writes IS TRUE, (extract(epoch FROM xact_start) * 1e6)::int8 * 1000,
+       (extract(epoch FROM now()) * 1e6)::int8 * 1000,
+       (SELECT extract(epoch FROM timezone(reset_val, now()) - timezone('UTC', now()))::int8 * 1000000000
+        FROM pg_settings WHERE name = 'TimeZone')
+FROM others LEFT JOIN pg_stat_activity USING (pid)
+WHERE writes OR (datname = current_database() AND backend_type = 'client backend')"""
 
 
 _COLUMN_RULES = f"""

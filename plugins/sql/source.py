@@ -7,18 +7,21 @@ An incremental run also leaves out rows whose field has risen above the highest 
 changed while the run was reading, and the next run collects them. Otherwise the cursor could pass rows that changed
 after they were read.
 
-Shard keys begin with a number. If the run reads several tables, the table follows: `0003-orders`.
+Shard keys begin with a number. If the run reads several tables, the table follows: `0003-orders`. Letters after the
+number record how the plan ordered the rows (see `Relation.adapt`), because all shards must use that same order: `n` if
+the key is irregular, and `i` if it follows the directions and collations of its index.
 """
 
 import fnmatch
+import functools
 import hashlib
 import re
 from collections.abc import AsyncIterator, Sequence
-from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any
 
 import msgspec
 
+from plugins import ordering
 from plugins.api import (
     Batch,
     CollectContext,
@@ -27,21 +30,33 @@ from plugins.api import (
     PluginContext,
     Record,
     ShardPlan,
+    Since,
     Stream,
 )
+from plugins.boundary import Note, find_future_limit
 from plugins.files.source import BATCH
 from plugins.options import InvalidOption, about
 from plugins.sql import relation
 from plugins.sql.choice import INSTANTS
 from plugins.sql.connection import HARMLESS, SqlOptions, connected, paths
 from plugins.sql.database import VALUE, Database
+from plugins.sql.horizon import PendingBound, find_horizon
 from plugins.sql.relation import Relation
-from plugins.sql.shards import planned, scan
+from plugins.sql.shards import (
+    INDEX_ORDER,
+    IRREGULAR,
+    UpperBound,
+    inspect_key,
+    plan_incremental_shards,
+    plan_shards,
+    scan,
+)
+from plugins.sql.ties import find_max_value
 
-AHEAD = timedelta(days=2)
-"""A cursor is never further in the future than this. Otherwise a single date like 9999-12-31 would end an incremental
-task. Local times without a zone are up to 14 hours ahead.
-"""
+PENDING = ""
+"""The name of the note that holds a `PendingBound`. The other notes have the names of tables."""
+LOWEST = {ordering.NUMBER: 0, ordering.INSTANT: "1970-01-01T00:00:00Z"}
+"""Cursors below any value that an open transaction may write."""
 SAMPLED = 20
 """Records sampled to estimate the size of a batch."""
 _PLAIN = re.compile(r"[A-Za-z0-9._-]{1,50}")
@@ -62,7 +77,7 @@ class SqlSourceOptions(SqlOptions):
     key: Annotated[
         str | list[str],
         about(
-            "The columns that order the rows: without nulls, ideally indexed. By default the primary key. Required for "
+            "The columns that order the rows, ideally unique and indexed. By default the primary key. Required for "
             "queries, and for tables and views without a primary key.",
             "id",
             ["tenant", "id"],
@@ -129,20 +144,65 @@ class SqlCollector:
         relations = await self._relations()
         if self._options.several:
             _check_several(relations, request)
-        latest = datetime.fromtimestamp(self._context.clock(), UTC) + AHEAD
+        db = await self._connected()
+        bound = None if request.since is None else await self._find_bound(relations, request, request.since)
         plans: list[ShardPlan] = []
         for one in relations:
-            found, note = await planned(await self._connected(), one, request, f"{latest:%Y-%m-%d}")
-            if note is not None:
-                self.notes[one.name] = msgspec.to_builtins(note)
-            for plan in found:
-                mark = f"-{_mark(one.name)}" if self._options.several else ""
-                plans.append(msgspec.structs.replace(plan, key=f"{len(plans):04d}{mark}"))
+            irregular, index_order = await inspect_key(db, one), one.key_index is not None
+            adapted = one.adapt(irregular=irregular, index_order=index_order)
+            suffix = INDEX_ORDER * index_order + (f"-{_mark(one.name)}" if self._options.several else "")
+            for plan in await self._plan_relation(adapted, request, bound):
+                key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{suffix}"
+                plans.append(msgspec.structs.replace(plan, key=key))
         return plans
+
+    async def _plan_relation(
+        self, one: Relation, request: CollectRequest, bound: UpperBound | None
+    ) -> list[ShardPlan]:
+        db = await self._connected()
+        if bound is None or request.since is None:
+            return await plan_shards(db, one, request)
+        last = msgspec.convert(request.notes.get(one.name, ()), Note)
+        plans, boundary = await plan_incremental_shards(db, one, request, bound, last)
+        if boundary.note != last:
+            self.notes[one.name] = msgspec.to_builtins(boundary.note)
+        if boundary.unidentified:
+            await self._context.alert(boundary.describe_loss(one.name, request.since.field), critical=True)
+        return plans
+
+    async def _find_bound(
+        self, relations: list[Relation], request: CollectRequest, since: Since
+    ) -> UpperBound:
+        """Fix the upper bound of an incremental run. All tables share it, because they share the cursor."""
+        db, latest = await self._connected(), find_future_limit(self._context.clock())
+        values = [await find_max_value(db, one, request, since, latest) for one in relations]
+        top = functools.reduce(ordering.highest, values)
+        if top is None:
+            return UpperBound(since.value, latest)
+        pending = msgspec.convert(request.notes.get(PENDING), PendingBound | None)
+        horizon = await find_horizon(db, [one.source for one in relations], top, pending)
+        if (still_pending := horizon and horizon.pending) != pending:
+            self.notes[PENDING] = msgspec.to_builtins(still_pending)
+        if horizon is None:
+            return UpperBound(top, latest)
+        safe = ordering.highest(since.value, horizon.value)
+        if since.keyed:  # rows may come again, so collect them all and hold back only the cursor
+            safe = LOWEST.get((ordering.parse(top) or [0])[0]) if safe is None else safe
+            if safe is not None:
+                return UpperBound(top, latest, horizon=safe)
+        if safe == since.value and ordering.after(safe)(top):
+            await self._context.alert(
+                f"{db.where}: new rows are not collected until open transactions end (process ids: "
+                f"{list(horizon.processes)}), because these may still commit rows with a lower {since.field!r}"
+            )
+        return UpperBound(safe, latest)
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """If the shard selects rows, a batch may have no records and only move the position."""
-        one = await self._relation_of(context.shard.key)
+        flags = context.shard.key.partition("-")[0]
+        one = (await self._relation_of(context.shard.key)).adapt(
+            irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags
+        )
         rows, end, sift = scan(await self._connected(), one, context)
         fields = {name: column.kind for name, column in one.columns.items() if column.kind}
         position = context.resume
@@ -185,7 +245,14 @@ class SqlCollector:
         names = [name for name in await db.tables(options.schema) if not _excluded(name, options.exclude)]
         if not names:
             raise Permanent(f"{db.where}: the schema {options.schema!r} has no tables", code="source-missing")
-        return [await relation.table(db, options.schema, name, options.keys) for name in names]
+        return [await self._table_of_schema(name) for name in names]
+
+    async def _table_of_schema(self, name: str) -> Relation:
+        """Tables that inherit from this one are collected on their own, so their rows are left out here."""
+        options = self._options
+        return await relation.table(
+            await self._connected(), options.schema, name, options.keys, children=False
+        )
 
     async def _relation_of(self, shard: str) -> Relation:
         """What the shard with this key reads."""
@@ -195,7 +262,7 @@ class SqlCollector:
         mark = shard.partition("-")[2]
         for name in await db.tables(options.schema):
             if _mark(name) == mark:
-                return await relation.table(db, options.schema, name, options.keys)
+                return await self._table_of_schema(name)
         raise Permanent(f"{db.where}: the table of shard {shard} is gone", code="source-changed")
 
 

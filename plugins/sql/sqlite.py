@@ -18,7 +18,18 @@ import msgspec
 
 from plugins.api import CollectError, Permanent, Record, Retryable
 from plugins.digits import are_many
-from plugins.sql.database import VALUE, Column, Database, Index, Page, Row, Table, WriteRules, upserting
+from plugins.sql.database import (
+    VALUE,
+    Column,
+    Database,
+    Index,
+    Page,
+    Row,
+    SortKey,
+    Table,
+    WriteRules,
+    upserting,
+)
 from plugins.sql.values import as_text, finite, to_base64
 
 T = TypeVar("T")
@@ -43,7 +54,7 @@ _WRITES = {
     *(sqlite3.SQLITE_CREATE_TABLE, sqlite3.SQLITE_ALTER_TABLE, sqlite3.SQLITE_DROP_TABLE),
     *(sqlite3.SQLITE_CREATE_INDEX, sqlite3.SQLITE_REINDEX),
 }
-_PRAGMAS = {"table_info", "table_xinfo", "index_list", "index_info", "foreign_key_list"}
+_PRAGMAS = {"table_info", "table_xinfo", "index_list", "index_xinfo", "foreign_key_list"}
 _WRITER_PRAGMAS = {"foreign_keys", "quick_check"}
 """ALTER TABLE runs quick_check itself."""
 _FORBIDDEN = {"fts3_tokenizer", "load_extension"}
@@ -104,6 +115,17 @@ class Sqlite(Database):
     def bound(self, column: Column, value: Any) -> tuple[str, Any]:  # noqa: ARG002 -- columns have no types
         return VALUE, value
 
+    def sort_key(self, column: Column) -> SortKey:
+        """Each value has a type of its own, which its JSON form does not show. So it is read with a prefix."""
+        key, name = super().sort_key(column), column.quoted
+        if column.key_type == ROWID:
+            return msgspec.structs.replace(key, nullable=False)
+        select = (
+            f"CASE WHEN typeof({name}) = 'text' THEN 't' || {name} "
+            f"WHEN typeof({name}) = 'blob' THEN 'b' || hex({name}) ELSE {name} END"
+        )
+        return msgspec.structs.replace(key, select=select, decode=_decode_key, bind=_bind_key, untyped=True)
+
     async def run(self, statement: str, *values: Any) -> None:
         await self._in_thread(lambda db: db.execute(statement.replace(VALUE, "?"), values).close())
 
@@ -143,15 +165,27 @@ class Sqlite(Database):
         source = self.quoted(name)
         described = await self.rows(f"PRAGMA table_xinfo({source})")
         solid = {column: bool(strict) for _, column, _, strict, *_ in described}
+        listed = await self.rows(f"PRAGMA index_list({source})")
+        collated = await self.rows(
+            f"SELECT 1 FROM sqlite_master WHERE tbl_name = {VALUE} AND sql LIKE '%collate%'", name
+        )
         indexes = []
-        for _, index, unique, _, partial in await self.rows(f"PRAGMA index_list({source})"):
-            parts = [part for _, _, part in await self.rows(f"PRAGMA index_info({self.quoted(index)})")]
-            if not partial and None not in parts:
-                indexes.append(Index(tuple(parts), bool(unique), solid=all(solid[part] for part in parts)))
+        for _, index, unique, _, partial in listed:
+            parts = [
+                row[2:5] for row in await self.rows(f"PRAGMA index_xinfo({self.quoted(index)})") if row[5]
+            ]
+            names = tuple(part for part, _, _ in parts)
+            if not partial and None not in names:
+                descending = tuple(part for part, downwards, _ in parts if downwards)
+                collations = tuple((part, self.quoted(collation)) for part, _, collation in parts if collated)
+                indexes.append(Index(names, bool(unique), all(map(solid.get, names)), descending, collations))
+        columns = {column.name: column for column in await self.columns(source)}
         key = [row[1] for row in sorted(described, key=lambda row: row[5]) if row[5]]
-        if len(key) != 1 and found[0][0] == "table" and await self._has_rowid(source):
+        if len(key) == 1 and not any(origin == "pk" for _, _, _, origin, _ in listed):  # INTEGER PRIMARY KEY
+            columns[key[0]] = msgspec.structs.replace(columns[key[0]], key_type=ROWID)
+        elif len(key) != 1 and found[0][0] == "table" and await self._has_rowid(source):
             key = [ROWID]
-        return Table(columns={c.name: c for c in await self.columns(source)}, key=tuple(key), indexes=indexes)
+        return Table(columns=columns, key=tuple(key), indexes=indexes)
 
     async def columns(self, source: str) -> Sequence[Column]:
         def names(db: sqlite3.Connection) -> list[str]:
@@ -324,6 +358,29 @@ class Sqlite(Database):
         if str(error).startswith("no such table"):
             return Permanent(text, code="source-missing")
         return Permanent(text, code="unusable" if code.startswith(_UNUSABLE) else "query")
+
+
+def _decode_key(value: Any) -> Any:
+    """Turn a value that `Sqlite.sort_key` selects into a JSON value that still shows its type."""
+    if not isinstance(value, str):
+        return value
+    if value[0] == "b":
+        return {"blob": value[1:]}
+    if value[0] != "t":
+        return {"real": value}  # infinite
+    raw = value[1:].encode("utf-8", "surrogateescape")
+    return value[1:] if raw.decode("utf-8", "replace") == value[1:] else {"text": raw.hex()}
+
+
+def _bind_key(value: Any) -> tuple[str, Any]:
+    match value:
+        case {"blob": digits}:
+            return VALUE, bytes.fromhex(digits)
+        case {"text": digits}:
+            return f"({VALUE} || '')", bytes.fromhex(digits)
+        case {"real": name}:
+            return VALUE, float(name)
+    return VALUE, value
 
 
 def _is_large(value: Any) -> bool:

@@ -1,10 +1,13 @@
 """A database of its own for each test, on real servers."""
 
 import asyncio
+import contextlib
 import itertools
-from collections.abc import Sequence
+import sqlite3
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -76,6 +79,56 @@ async def _on_postgresql(url: str, statements: Sequence[str]) -> list[dict[str, 
         return [dict(row) for statement in statements for row in await connection.fetch(statement)]
     finally:
         await connection.close()
+
+
+class Session(NamedTuple):
+    """A connection that stays open. `run` executes a statement and returns its rows."""
+
+    url: str
+    run: Callable[[str], Sequence[Sequence[Any]]]
+
+
+@contextlib.contextmanager
+def open_session(request: pytest.FixtureRequest, server: str, folder: Path) -> Iterator[Session]:
+    """Connect to a new database. `server`: the name of a server's fixture, or "sqlite" for a file in `folder`."""
+    if server == "sqlite":
+        with contextlib.closing(sqlite3.connect(folder / "source.db", isolation_level=None)) as db:
+            yield Session("sqlite:source.db", lambda statement: db.execute(statement).fetchall())
+    else:
+        with connect(Base(request.getfixturevalue(server)).url) as session:
+            yield session
+
+
+@contextlib.contextmanager
+def connect(url: str) -> Iterator[Session]:
+    """The driver runs in a thread, because tests have an event loop of their own."""
+    import asyncmy
+    import asyncpg
+
+    place, postgres = parse(url), url.startswith("postgresql")
+    settings = {"host": place.host, "port": place.port, "user": place.user, "database": place.database}
+
+    async def start() -> Any:
+        return await (
+            asyncpg.connect(**settings) if postgres else asyncmy.connect(**settings, autocommit=True)
+        )
+
+    async def fetch(statement: str) -> Any:
+        if postgres:
+            return await connection.fetch(statement)
+        async with connection.cursor() as cursor:
+            await cursor.execute(statement)
+            return await cursor.fetchall()
+
+    def wait(call: Coroutine[Any, Any, Any]) -> Any:
+        return thread.submit(loop.run_until_complete, call).result()
+
+    with ThreadPoolExecutor(1) as thread, contextlib.closing(asyncio.new_event_loop()) as loop:
+        connection = wait(start())
+        try:
+            yield Session(url, lambda statement: wait(fetch(statement)))
+        finally:
+            wait(connection.close() if postgres else connection.ensure_closed())
 
 
 @pytest.fixture(params=SERVERS)

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from plugins.api import Permanent, Range
+from plugins.api import CollectContext, Permanent, Range
 from plugins.options import OptionErrors, decode
 from plugins.sql import scan
 from plugins.sql.source import SqlCollector
@@ -57,10 +57,33 @@ async def test_the_rowid_orders_rows_whose_primary_key_is_null(tmp_path: Path) -
     assert [record["v"] for record in await rows(tmp_path, table="t", key="rowid")] == [1, 2, 3]
 
 
-async def test_an_infinite_key_is_no_position(tmp_path: Path) -> None:
-    database(tmp_path, "CREATE TABLE t (k REAL PRIMARY KEY)", "INSERT INTO t VALUES (1.5), (9e999)")
-    with pytest.raises(Permanent, match="is infinite in some rows; choose another"):
-        await rows(tmp_path, table="t")
+async def test_keys_of_every_storage_class(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each page ends at another kind of value, including text that is not UTF-8."""
+    monkeypatch.setattr(scan, "ROWS", 1)
+    keys = [
+        "NULL",
+        "NULL",
+        "1.5",
+        "9e999",
+        "'inf'",
+        "CAST(x'ff41' AS TEXT)",
+        "CAST(x'ff42' AS TEXT)",
+        "x'00'",
+        "x'01'",
+    ]
+    values = ", ".join(f"({key}, {number})" for number, key in enumerate(keys))
+    database(tmp_path, "CREATE TABLE t (k PRIMARY KEY, v)", f"INSERT INTO t VALUES {values}")
+    collector, request = SqlCollector(), full()
+    options = SqlCollector.Options(path="x.db", table="t")
+    await collector.initialize(plugin_context(options, roots=FolderRoots(tmp_path)))
+    [plan] = await collector.plan(request)
+    batches = [
+        batch
+        async for batch in collector.collect(CollectContext(request=request, shard=plan, batch_records=1))
+    ]
+    await collector.shutdown()
+    assert [record["v"] for batch in batches for record in batch.records] == [0, 1, 2, 3, 4, 7, 8]
+    assert [letter.raw["v"] for batch in batches for letter in batch.rejected] == [5, 6]
 
 
 async def test_a_query_may_end_in_a_comment(tmp_path: Path) -> None:
@@ -106,8 +129,6 @@ async def test_names_are_quoted_and_checked(tmp_path: Path) -> None:
         ({"query": "DELETE FROM t", "key": "k"}, "syntax error"),
         ({"query": "SELECT 1 AS k; DROP TABLE t", "key": "k"}, "syntax error"),
         ({"table": "v"}, "has no primary key"),
-        ({"table": "nulls", "key": "k"}, "is null in some rows"),
-        ({"table": "blobs", "key": "k"}, "holds BLOBs"),
     ],
 )
 async def test_what_is_wrong_is_said(tmp_path: Path, options: dict[str, Any], part: str) -> None:
@@ -116,10 +137,6 @@ async def test_what_is_wrong_is_said(tmp_path: Path, options: dict[str, Any], pa
         "CREATE TABLE t (k)",
         "INSERT INTO t VALUES (1)",
         "CREATE VIEW v AS SELECT * FROM t",
-        "CREATE TABLE nulls (k)",
-        "INSERT INTO nulls VALUES (NULL), (1)",
-        "CREATE TABLE blobs (k)",
-        "INSERT INTO blobs VALUES (x'00')",
     )
     with pytest.raises(Permanent, match=part):
         await rows(tmp_path, **options)
@@ -191,7 +208,8 @@ async def test_pages_of_large_rows_have_fewer_of_them(
     )
     found = await rows(tmp_path, query=wide, key="k")
     assert [record["k"] for record in found] == list(range(1, 301))
+    monkeypatch.setattr(scan, "TIED_PAGES", 2)
     with pytest.raises(
-        Permanent, match="the rows of one key are larger than 10000 bytes; choose another key"
+        Permanent, match="the rows of one key are larger than 20000 bytes; choose another key"
     ):
         await rows(tmp_path, query=wide.replace("value AS k", "value / 100 AS k"), key="k")

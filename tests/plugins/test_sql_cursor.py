@@ -6,13 +6,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from plugins import ordering
+from plugins import boundary, ordering
 from plugins.api import CollectContext, Since
-from plugins.sql import ties
+from plugins.sql import horizon, source
+from plugins.sql.database import Database
+from plugins.sql.relation import Relation
 from plugins.sql.source import SqlCollector
+from plugins.sql.ties import find_max_value
 from plugins.testing import FolderRoots, plugin_context
-from tests.plugins.databases import SERVERS, Base
+from tests.plugins.databases import SERVERS, Base, connect
 from tests.plugins.materials import full
 
 
@@ -20,17 +24,22 @@ class Task:
     """`run`: changes the database. `keyed`: the sink has a key."""
 
     def __init__(self, folder: Path, options: Any, run: Callable[..., None], *, keyed: bool = False) -> None:
-        self._folder, self._options = folder, options
+        self._folder, self.options = folder, options
         self.run, self.keyed = run, keyed
         self.cursor: Any = None
         self.notes: dict[str, Any] = {}
+        self.alerts: list[str] = []
+
+    async def _alert(self, text: str, *, critical: bool = False) -> None:
+        self.alerts.append(text)
 
     async def collect(self, *between: str) -> list[int]:
         """The ids that the next run collects. `between`: statements after its plan."""
         since = Since("at", self.cursor, inclusive=self.keyed or self.cursor is None, keyed=self.keyed)
         request = full(mode="incremental", since=since, notes=self.notes)
         collector = SqlCollector()
-        await collector.initialize(plugin_context(self._options, roots=FolderRoots(self._folder)))
+        context = plugin_context(self.options, roots=FolderRoots(self._folder))
+        await collector.initialize(replace(context, alert=self._alert))
         try:
             plans = await collector.plan(request)
             self.run(*between)
@@ -87,14 +96,151 @@ async def test_rows_that_come_late_with_the_value_of_the_cursor(task: Task, key:
     assert await task.collect() == [10]
 
 
-async def test_more_rows_of_one_value_than_a_run_can_note(
-    task: Task, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("limits", "second", "alerts"),
+    [
+        ({"MAX_RANGES": 2}, [2, 7], 0),
+        ({"MAX_RANGES": 2, "MAX_DIGESTS": 2}, [7], 1),
+        ({"MAX_KEYS": 2}, [7], 1),
+    ],
+)
+async def test_many_rows_of_one_value(
+    task: Task, monkeypatch: pytest.MonkeyPatch, limits: dict[str, int], second: list[int], alerts: int
 ) -> None:
-    monkeypatch.setattr(ties, "PARTS", 2)
+    """If a run cannot note their keys, the next one says that it misses a row."""
+    for name, limit in limits.items():
+        monkeypatch.setattr(boundary, name, limit)
     task.run("CREATE TABLE t (id int PRIMARY KEY, at int)", f"{INSERT} (1, 5), (3, 5), (5, 5)")
     assert await task.collect() == [1, 3, 5]
+    assert await task.collect() == []
     task.run(f"{INSERT} (2, 5), (7, 6)")
-    assert await task.collect() == [7]
+    assert await task.collect() == second
+    assert [text[:29] for text in task.alerts] == ["t: 1 new rows may be missing "] * alerts
+
+
+async def test_more_late_rows_than_a_run_can_note(task: Task, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(boundary, "MAX_KEYS", 2)
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at int)", f"{INSERT} (3, 5)")
+    assert await task.collect() == [3]
+    task.run(f"{INSERT} (1, 5), (2, 5), (4, 5), (5, 5), (6, 6)")
+    assert await task.collect() == [1, 2, 4, 5, 6]
+
+
+async def test_a_late_row_that_repeats_a_key_is_reported(task: Task) -> None:
+    task.options = replace(task.options, table="v", key="id")
+    task.run("CREATE TABLE t (id int, at int)", "CREATE VIEW v AS SELECT * FROM t", f"{INSERT} (1, 5)")
+    assert await task.collect() == [1]
+    task.run(f"{INSERT} (1, 5), (2, 5)")
+    assert await task.collect() == [2]
+    assert len(task.alerts) == 1
+
+
+async def test_the_note_of_version_1_0_0(task: Task) -> None:
+    task.run(
+        "CREATE TABLE t (id int PRIMARY KEY, at int)",
+        f"{INSERT} (1, 5), (2, 5), (3, 5), (4, NULL), (5, NULL)",
+    )
+    task.cursor, task.notes = 5, {"t": [5, [[1, 2]], [[4, 4]]]}
+    assert await task.collect() == [3, 5]
+
+
+@pytest.mark.parametrize("keyed", [True, False])
+async def test_a_run_that_was_planned_on_an_empty_table_collects_nothing(task: Task, keyed: bool) -> None:
+    task.keyed = keyed
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at int)")
+    assert await task.collect(f"{INSERT} (1, 5)") == []
+    assert await task.collect() == [1]
+
+
+@pytest.mark.parametrize("task", SERVERS, indirect=True)
+async def test_tables_that_share_a_cursor_share_the_upper_bound(
+    task: Task, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the bound of one table lifts the cursor over a row that the bound of another one has left out."""
+    schema = "public" if task.options.url.startswith("postgresql") else task.options.url.rpartition("/")[2]
+    task.options = replace(task.options, table=None, schema=schema)
+    task.run(*(f"CREATE TABLE {name} (id int PRIMARY KEY, at date)" for name in "ab"))
+    task.run("INSERT INTO a VALUES (1, '2024-01-01')")
+
+    async def write_between_the_tables(db: Database, table: Relation, *rest: Any) -> Any:
+        if table.name == "b":
+            task.run("INSERT INTO a VALUES (2, '2024-01-02')", "INSERT INTO b VALUES (3, '2024-01-03')")
+        return await find_max_value(db, table, *rest)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(source, "find_max_value", write_between_the_tables)
+        first = await task.collect("INSERT INTO a VALUES (4, '2024-01-03')")
+    assert sorted(first + await task.collect()) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("task", SERVERS, indirect=True)
+async def test_times_outside_of_the_calendar_have_no_place(task: Task) -> None:
+    postgres = task.options.url.startswith("postgresql")
+    low, high = ("'-infinity'", "'infinity'") if postgres else ("'0000-00-00'", "'9999-12-31'")
+    task.run(
+        "CREATE TABLE t (id int PRIMARY KEY, at date NOT NULL)",
+        f"{INSERT} (1, {low}), (2, {high}), (3, '2024-01-05')",
+    )
+    assert await task.collect() == [1, 2, 3]
+    task.run(f"{INSERT} (4, {low}), (5, {high}), (6, '2024-01-06')")
+    assert await task.collect() == [4, 5, 6]
+
+
+@pytest.mark.parametrize("task", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("keyed", [True, False])
+@pytest.mark.parametrize(
+    ("column", "setting"),
+    [
+        ("timestamptz DEFAULT now()", "writes late"),
+        ("timestamp DEFAULT now()", "America/Los_Angeles"),
+        ("timestamp DEFAULT now()", "Asia/Tokyo"),
+        ("timestamp DEFAULT timezone('UTC', now())", "Asia/Tokyo"),
+        ("timestamptz DEFAULT now()", "another user"),
+        ("serial", "query"),
+    ],
+)
+async def test_a_transaction_that_is_open_during_a_run(
+    task: Task, keyed: bool, column: str, setting: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(horizon, "POLLS", [0])
+    task.keyed, url = keyed, task.options.url
+    database = url.rpartition("/")[2]
+    task.run(f"CREATE TABLE t (id int PRIMARY KEY, at {column})")
+    if "/" in setting:
+        task.run(f"ALTER DATABASE {database} SET TimeZone = '{setting}'")
+    elif setting == "another user":
+        task.run(f"CREATE USER {database}", f"GRANT SELECT ON t TO {database}")
+        task.options = replace(task.options, url=url.replace("postgres@", f"{database}@"))
+    elif setting == "query":
+        task.options = replace(task.options, table=None, query="SELECT * FROM t", key="id")
+    with connect(url) as slow:
+        slow.run("BEGIN")
+        slow.run("SELECT 1" if setting == "writes late" else f"{INSERT} (1)")
+        task.run(f"{INSERT} (2)")
+        first = await task.collect()
+        assert first == ([2] if keyed else [])
+        assert task.cursor is not None or not keyed, "a first run with records must leave a cursor"
+        slow.run(f"{INSERT} (1) ON CONFLICT DO NOTHING")
+        slow.run("COMMIT")
+    assert await task.collect() == [1, 2]
+
+
+@pytest.mark.parametrize("task", ["postgresql"], indirect=True)
+async def test_a_task_advances_though_a_transaction_is_always_open(
+    task: Task, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(horizon, "POLLS", [0])
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at serial)")
+    runs = []
+    with connect(task.options.url) as slow:
+        for number in (1, 3, 5):
+            slow.run("BEGIN")
+            slow.run(f"{INSERT} ({number})")
+            task.run(f"{INSERT} ({number + 1})")
+            runs += [await task.collect(), await task.collect()]
+            slow.run("COMMIT")
+    assert [*runs, await task.collect()] == [[], [], [1, 2], [], [3, 4], [], [5, 6]]
+    assert "until open transactions end" in task.alerts[0]
 
 
 @pytest.mark.parametrize("index", [True, False])

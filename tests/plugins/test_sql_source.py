@@ -1,6 +1,7 @@
 """Databases as a source, on real servers. `test_sql_collector` has the cases of SQLite."""
 
 import asyncio
+import contextlib
 import time
 from pathlib import Path
 from typing import Any
@@ -8,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from plugins import boundary
 from plugins.api import (
     CollectContext,
     CollectError,
@@ -19,7 +21,7 @@ from plugins.api import (
 )
 from plugins.net import NetworkRules
 from plugins.options import OptionErrors, decode
-from plugins.sql import scan, shards, ties
+from plugins.sql import scan, shards
 from plugins.sql.source import SqlCollector
 from plugins.testing import plugin_context
 from tests.plugins.databases import Base, base, mysql, postgres
@@ -45,7 +47,6 @@ def wrong(base: Base) -> dict[str, dict[str, Any]]:
         "query: .*syntax error|error in your SQL syntax": {"query": "SELEC 1", "key": "id"},
         "query: .*syntax.*;": {"query": "SELECT 1 AS id; DROP TABLE towns", "key": "id"},
         "query: .*syntax": {"query": "DELETE FROM towns", "key": "id"},
-        "key: query: the key name is null in some rows": {"query": "SELECT name FROM towns", "key": "name"},
         "key: Mixed: has no primary key; set the option key": {"table": "Mixed"},
     }
 
@@ -229,7 +230,7 @@ async def test_more_nulls_than_a_run_can_note(
     base: Base, index: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without keys in the sinks they are set aside, by the first run too."""
-    monkeypatch.setattr(ties, "PARTS", 0)
+    monkeypatch.setattr(boundary, "MAX_KEYS", 0)
     time = "datetime(6)" if base.server.startswith("mysql") else "timestamp"
     base.run(
         f"CREATE TABLE t (id int PRIMARY KEY, at {time})", *(["CREATE INDEX i ON t (at)"] if index else [])
@@ -328,6 +329,26 @@ async def test_a_source_cannot_write(base: Base) -> None:
     with pytest.raises(Permanent, match="a source may only read"):
         await rows(base, query="SELECT f() AS id", key="id")
     assert base.table("t") == []
+
+
+async def test_a_source_rolls_back_what_a_read_only_transaction_allows(postgres: Base) -> None:
+    postgres.run("SELECT lo_from_bytea(4242, 'abc')")
+    query = "SELECT 1 AS id, (SELECT count(lo_unlink(oid)) FROM pg_largeobject_metadata) AS n"
+    with contextlib.suppress(Permanent):  # since version 16 the server refuses it
+        await rows(postgres, query=query, key="id")
+    assert len(postgres.table("pg_largeobject_metadata")) == 1
+
+
+async def test_a_query_stays_in_a_read_only_transaction_after_a_page_was_cut(
+    mysql: Base, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Cutting a page replaces the connection."""
+    monkeypatch.setattr(scan, "BYTES", 1000)
+    mysql.run(
+        "CREATE TABLE t (id int, note text)", "INSERT INTO t SELECT seq, repeat('x', 100) FROM seq_1_to_30"
+    )
+    records = await rows(mysql, query="SELECT id, note, 1 - @@in_transaction AS outside FROM t", key="id")
+    assert [record["outside"] for record in records] == [0] * 30
 
 
 async def test_a_cancelled_query_ends_on_the_server(base: Base) -> None:

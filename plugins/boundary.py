@@ -1,0 +1,187 @@
+"""Tracks the rows at the boundary of an incremental run, which the cursor alone cannot tell apart.
+
+A new row may have the same cursor value as the last rows of the previous run. Rows without a usable cursor value, such
+as NULL or a time far in the future, may appear at any time. If every sink has a key, each run simply reads all of these
+rows again. Otherwise that would store duplicates, so the plan of a run notes their keys. The run collects exactly the
+noted rows, and the next run collects only the others.
+
+If there are too many rows to note their keys, only their number is noted. The next run warns if that number has grown.
+"""
+
+import base64
+import hashlib
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple
+
+import msgspec
+
+from plugins import ordering
+from plugins.api import Position, Since
+
+MAX_KEYS = 100_000
+"""The most keys that a plan reads for one cursor value."""
+MAX_RANGES = 250
+"""The most ranges in `Keys`. Each becomes a condition of a statement."""
+MAX_DIGESTS = 50_000
+"""The most digests in `Keys`. They take 400 kB in the plan of the run."""
+DIGEST_BYTES = 6
+"""With `MAX_DIGESTS` digests, one new key in five billion is mistaken for a noted one."""
+MAX_AHEAD = timedelta(days=2)
+"""A cursor is never further in the future than this. Otherwise a single date like 9999-12-31 would end an incremental
+task. Local times without a zone are up to 14 hours ahead.
+"""
+
+Keys = list[tuple[Position, Position]] | str
+"""A set of keys. Either the first and last key of each range, which differ only for consecutive integers, or the
+concatenated digests of the keys in Base64.
+"""
+
+
+class Note(msgspec.Struct, array_like=True):
+    """What a run tells the next one.
+
+    `value`: the upper bound of the run. `ties`: the keys of the rows with that value. `odd`: the keys of the rows
+    without a usable value. Both are None if they are unknown or too many. `tie_count`, `odd_count`: the number of these
+    rows; version 1.0.0 did not note them.
+    """
+
+    value: Any = None
+    ties: Keys | None = None
+    odd: Keys | None = None
+    tie_count: int | None = None
+    odd_count: int | None = None
+
+
+class Group(msgspec.Struct, omit_defaults=True):
+    """Rows to collect by their keys, if they still have the cursor value `value`, or still have none if it is None.
+
+    `keys`: None stands for all rows with that value. `without`: keys to leave out.
+    """
+
+    value: Any
+    keys: Keys | None
+    without: Keys = ""
+
+    def key_test(self) -> Callable[[Position], bool]:
+        """Return a function that tells whether a key belongs to the group."""
+        excluded = _membership(self.without)
+        included = None if self.keys is None else _membership(self.keys)
+        return lambda key: (included is None or included(key)) and not excluded(key)
+
+
+class KeyList(msgspec.Struct):
+    """The keys of `count` rows. If there are more than `MAX_KEYS` rows, some keys are missing."""
+
+    keys: list[Position] = []
+    count: int = 0
+
+    def add(self, key: Position) -> None:
+        self.count += 1
+        if self.count <= MAX_KEYS:
+            self.keys.append(key)
+
+    def pack(self) -> Keys | None:
+        """Return the keys in their compact form, or None if there are too many."""
+        return _pack(self.keys) if self.count <= MAX_KEYS else None
+
+
+class BoundaryRows(NamedTuple):
+    """The rows that have the value of the cursor, the value of the upper bound, and no usable value."""
+
+    at_cursor: KeyList
+    at_bound: KeyList
+    odd: KeyList
+
+
+class Boundary(NamedTuple):
+    """What a run does at its boundary. `unidentified`: the number of new rows that cannot be told from old ones."""
+
+    note: Note
+    groups: list[Group]
+    unidentified: int = 0
+
+    @property
+    def covers_bound(self) -> bool:
+        """Whether a group has the rows at the upper bound, so that the other shards must leave them out."""
+        return self.note.ties is not None
+
+    def describe_loss(self, source: str, field: str) -> str:
+        return (
+            f"{source}: {self.unidentified} new rows may be missing from the copy. They have the same {field!r} as "
+            "rows that were already collected, and their keys are not unique or too many to remember. Give every "
+            "sink a key, or use a more precise cursor field"
+        )
+
+
+def find_future_limit(now: float) -> str:
+    """Return the date from which times are too far in the future to become the cursor."""
+    return f"{datetime.fromtimestamp(now, UTC) + MAX_AHEAD:%Y-%m-%d}"
+
+
+def equal_to(value: Any) -> Callable[[Any], bool]:
+    """Return a test for the values that are equal to a cursor value, however they are spelled."""
+    at_least, above = ordering.after(value, inclusive=True), ordering.after(value)
+    return lambda other: at_least(other) and not above(other)
+
+
+def plan_boundary(since: Since, bound: Any, rows: BoundaryRows, last: Note) -> Boundary:
+    """Decide which rows a run collects by their keys. `bound`: its upper bound. `last`: the previous run's note."""
+    note = Note(bound, rows.at_bound.pack(), rows.odd.pack(), rows.at_bound.count, rows.odd.count)
+    groups, unidentified = [], 0
+    cursor, previous = ordering.parse(since.value), ordering.parse(last.value)
+    if note.ties and ordering.after(since.value, inclusive=since.inclusive)(bound):
+        groups.append(Group(bound, note.ties))
+    if not since.inclusive and cursor and previous and previous[0] == cursor[0] and previous <= cursor:
+        collected, count = (last.ties, last.tie_count) if previous == cursor else ([], 0)
+        unidentified += _count_unidentified(rows.at_cursor, collected, count)
+        if collected is not None:
+            noted = note.ties if ordering.parse(bound) == cursor else None
+            groups += _group_new_rows(since.value, rows.at_cursor, collected, noted)
+    if note.odd:
+        unidentified += _count_unidentified(rows.odd, last.odd or [], last.odd_count)
+        groups += _group_new_rows(None, rows.odd, last.odd or [], note.odd)
+    return Boundary(note, groups, unidentified)
+
+
+def _group_new_rows(value: Any, rows: KeyList, collected: Keys, noted: Keys | None) -> list[Group]:
+    """Return the group of the rows that were not collected yet, if there are any. `noted`: the keys of all `rows`."""
+    is_collected = _membership(collected)
+    new = _pack([key for key in rows.keys if not is_collected(key)]) if rows.count <= MAX_KEYS else None
+    if new is None:
+        return [Group(value, noted, without=collected)]
+    return [Group(value, new)] if new else []
+
+
+def _count_unidentified(rows: KeyList, collected: Keys | None, count: int | None) -> int:
+    """Count the rows that look as if they had been collected, beyond the `count` rows that really were."""
+    if count is None:
+        return 0
+    alike = rows.count if collected is None else sum(map(_membership(collected), rows.keys))
+    return max(0, alike - count)
+
+
+def _pack(keys: Sequence[Position]) -> Keys | None:
+    ranges: list[tuple[Position, Position]] = []
+    for key in keys:
+        if ranges and type(key) is int and type(ranges[-1][1]) is int and ranges[-1][1] == key - 1:
+            ranges[-1] = (ranges[-1][0], key)
+        else:
+            ranges.append((key, key))
+    if len(ranges) <= MAX_RANGES:
+        return ranges
+    return "".join(map(_digest, keys)) if len(keys) <= MAX_DIGESTS else None
+
+
+def _digest(key: Position) -> str:
+    digest = hashlib.blake2b(msgspec.json.encode(key), digest_size=DIGEST_BYTES).digest()
+    return base64.b64encode(digest).decode()
+
+
+def _membership(keys: Keys) -> Callable[[Position], bool]:
+    if isinstance(keys, str):
+        size = len(_digest(None))
+        digests = {keys[start : start + size] for start in range(0, len(keys), size)}
+        return lambda key: bool(digests) and _digest(key) in digests
+    listed = {repr(key) for low, high in keys for key in ([low] if low == high else range(low, high + 1))}
+    return lambda key: repr(key) in listed

@@ -1,0 +1,100 @@
+"""Keeps the cursor of an incremental task below the values that open transactions may still commit.
+
+A transaction takes its timestamp or its sequence number when it writes a row, but the row only becomes visible at the
+commit. A run in between would move the cursor past that row. Only PostgreSQL shows enough to prevent this.
+
+The plan first waits a moment for the open transactions to end. For those that remain, the horizon is the highest cursor
+value that is still safe:
+
+- If the cursor is a time and the server shows when the transaction began, that time is the horizon.
+- Otherwise only transactions that have written to the source count, and their values are unknown. So the run notes its
+  own upper bound together with these transactions. Once they have ended, a later run uses that bound as its horizon.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from plugins import ordering
+from plugins.sql.database import Database, OpenTransaction
+
+POLLS = (0.02, 0.03, 0.05, 0.1, 0.3, 0.5)
+"""Seconds between the checks whether the open transactions have ended."""
+SECOND, DAY = 10**9, 86_400 * 10**9
+"""In nanoseconds, the unit of instants in `plugins.ordering`."""
+
+
+class PendingBound(msgspec.Struct, array_like=True):
+    """A cursor value that is safe as soon as these transactions have ended."""
+
+    value: Any
+    transactions: list[str]
+
+
+class Horizon(NamedTuple):
+    """`value`: the highest safe cursor value; None if none is known. `processes`: the ids of the sessions to blame."""
+
+    value: Any
+    processes: Sequence[int]
+    pending: PendingBound | None
+
+
+async def find_horizon(
+    db: Database, sources: Sequence[str], bound: Any, pending: PendingBound | None
+) -> Horizon | None:
+    """Return the horizon, or None if no open transaction can commit a value below `bound`.
+
+    Args:
+        db: The connection. `bound` must have been read before this call.
+        sources: The SQL after FROM of each relation that the run reads.
+        bound: The highest cursor value in these relations.
+        pending: What an earlier run has noted.
+
+    """
+    key = ordering.parse(bound)
+    time = key[1] if key is not None and key[0] == ordering.INSTANT else None
+    blocking = [each for each in await db.find_open_transactions(sources) if _may_commit_below(each, time)]
+    for pause in POLLS:
+        if blocking:
+            await asyncio.sleep(pause)
+            still_open = {each.id for each in await db.find_open_transactions(sources)}
+            blocking = [each for each in blocking if each.id in still_open]
+    if not blocking:
+        return None
+    processes = [each.process for each in blocking if each.process]
+    starts = [_start_of(each, time) for each in blocking]
+    unit = DAY if len(str(bound)) == len("2024-01-31") else SECOND  # the column may round its times
+    limits = [
+        ordering.spell((ordering.INSTANT, start - start % unit)) for start in starts if start is not None
+    ]
+    writers = [each.id for each, start in zip(blocking, starts, strict=True) if start is None]
+    if not writers:
+        return Horizon(min(limits), processes, None)
+    if pending is not None and {*pending.transactions} & {*writers}:
+        return Horizon(None, processes, pending)
+    value = (
+        None
+        if pending is None
+        else min([pending.value, *limits], key=lambda limit: ordering.parse(limit) or ())
+    )
+    return Horizon(value, processes, PendingBound(bound, writers))
+
+
+def _may_commit_below(transaction: OpenTransaction, time: int | None) -> bool:
+    """A transaction that has not written yet counts too, because `now()` stays at the time when it began."""
+    start = _start_of(transaction, time)
+    return transaction.writes if start is None or time is None else start < time
+
+
+def _start_of(transaction: OpenTransaction, time: int | None) -> int | None:
+    """Return when the transaction began, by the clock of the cursor column, whose highest value is `time`.
+
+    A column without a time zone may hold UTC or the server's local time. This takes the earlier of the two readings,
+    unless that would put `time` in the future.
+    """
+    if time is None or transaction.began is None:
+        return None
+    earlier, later = sorted([0, transaction.utc_offset])
+    return transaction.began + (earlier if time <= transaction.now + earlier + SECOND else later)

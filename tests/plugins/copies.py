@@ -1,0 +1,129 @@
+"""Runs a source into a real sink, run after run, as a node does."""
+
+import contextlib
+import random
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from plugins import ordering
+from plugins.api import CollectContext, CollectRequest, RunSummary, ShardPlan, Since, SinkContext
+from plugins.files.jsonl import JsonlSink
+from plugins.sql.sink import SqlSink
+from plugins.testing import TASK, FolderRoots, plugin_context
+from tests.plugins.materials import jsonl_stored, table_stored
+
+
+def through_json(value: Any, kind: Any = Any) -> Any:
+    """Plans, positions and notes are stored as JSON between the steps of a run."""
+    return msgspec.json.decode(msgspec.json.encode(value), type=kind)
+
+
+class Copy:
+    """Copies records with the fields `n` and `v` into an SQLite table with the key `n`, or else into JSON Lines files.
+
+    `chance` chooses the number of shards, their order, and where a shard is interrupted and resumed. `between` is
+    called after the plan and after each batch.
+    """
+
+    def __init__(
+        self,
+        source: Callable[[], Any],
+        options: Any,
+        folder: Path,
+        name: str,
+        *,
+        keyed: bool,
+        chance: random.Random | None = None,
+    ) -> None:
+        self._source, self._options, self._folder, self._name = source, options, folder, name
+        self._keyed, self._chance = keyed, chance or random.Random(0)
+        self._runs = 0
+        self._notes: dict[str, Any] = {}
+        self.cursor: Any = None
+        self.alerts: list[str] = []
+        self.dead_letters: Counter[tuple[int, int]] = Counter()
+        self.between: Callable[[], object] = lambda: None
+
+    def read(self) -> Counter[tuple[int, int]]:
+        """How often the sink has each `(n, v)`."""
+        path = self._folder / self._name
+        records = table_stored(path, "copy") if self._keyed else jsonl_stored(path)
+        return Counter((record["n"], record["v"]) for record in records)
+
+    async def run(self, field: str | None = None) -> None:
+        """Make a full run, or an incremental run by `field`."""
+        self._runs += 1
+        inclusive = self._keyed or self.cursor is None
+        request = CollectRequest(
+            task=TASK,
+            run=f"{self._runs:04d}",
+            mode="incremental" if field else "full",
+            since=Since(field, self.cursor, inclusive, self._keyed) if field else None,
+            hints={"shards": self._chance.choice([1, 2, 4])},
+            notes=self._notes,
+        )
+        source = await self._start(self._source(), self._options)
+        try:
+            plans = through_json(await source.plan(request), list[ShardPlan])
+            self.between()
+            self._chance.shuffle(plans)
+            highs = [await self._copy_shard(source, request, plan) for plan in plans]
+        finally:
+            await source.shutdown()
+        sink = await self._start_sink()
+        await sink.publish(RunSummary(task=TASK, run=request.run, shards=[plan.key for plan in plans]))
+        await sink.shutdown()
+        self.cursor = through_json(ordering.cursor_after(self.cursor, highs))
+        self._notes |= through_json(getattr(source, "notes", {}))
+
+    async def _copy_shard(self, source: Any, request: CollectRequest, plan: ShardPlan) -> Any:
+        """Returns the highest value of the cursor field."""
+        sink, high = await self._start_sink(), ordering.High()
+        key, mode = (["n"], "upsert") if self._keyed else ([], "append")
+        try:
+            position = await sink.open(
+                SinkContext(task=TASK, run=request.run, shard=plan.key, key=key, mode=mode)
+            )
+            for _ in range(200):
+                context = CollectContext(request=request, shard=plan, resume=position, batch_records=3)
+                batches = []
+                async with contextlib.aclosing(source.collect(context)) as stream:
+                    async for batch in stream:
+                        batches.append(batch)
+                        self.between()
+                        assert len(batches) < 200, "the shard does not end"
+                if not batches:
+                    break
+                for batch in batches[
+                    : self._chance.choice([1, 200, 200])
+                ]:  # the rest is lost, and read again
+                    records = [{"n": record["n"], "v": record["v"]} for record in batch.records]
+                    await sink.write(msgspec.structs.replace(batch, records=records, fields={}))
+                    self.dead_letters.update((letter.raw["n"], letter.raw["v"]) for letter in batch.rejected)
+                    values = ordering.values_of(batch.records, request.since.field) if request.since else []
+                    high = high.over(values if batch.high is None else [batch.high])
+                    end = through_json(batch.end)
+                await sink.commit(position, end)
+                position = end
+                if batch is batches[-1]:
+                    break
+        finally:
+            await sink.shutdown()
+        return high.value(text=ordering.of_texts(self.cursor))
+
+    async def _start_sink(self) -> Any:
+        if self._keyed:
+            return await self._start(SqlSink(), SqlSink.Options(path=self._name, table="copy"))
+        return await self._start(JsonlSink(), JsonlSink.Options(path=self._name))
+
+    async def _start(self, plugin: Any, options: Any) -> Any:
+        context = plugin_context(options, roots=FolderRoots(self._folder))
+        await plugin.initialize(msgspec.structs.replace(context, alert=self._alert))
+        return plugin
+
+    async def _alert(self, text: str, *, critical: bool = False) -> None:
+        self.alerts.append(text)
