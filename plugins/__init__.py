@@ -8,6 +8,7 @@
     formats    reads dates and numbers that are not in the standard form
     digits     reads and writes JSON without losing digits of numbers
     selection  chooses the records of a range or after a cursor, and counts the others
+    boundary   tracks the rows that the cursor of an incremental run cannot tell apart
     erasure    says which stored records a sink is to delete
     tree       opens files below a root, without following links out of it
     net        decides which network addresses plugins may connect to

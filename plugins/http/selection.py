@@ -2,13 +2,22 @@
 
 The first page shows how the times in a field are written, unless the option `formats` sets the layout. It then stays
 fixed, even across retries, because the positions record it.
+
+An API has no snapshot, so a record may change after its page was read. If a record on a later page changes after that,
+it would lift the cursor over the first change. So an incremental run of several pages is bounded by the time at which
+it began. If every sink has a key, newer records are collected but do not move the cursor. Otherwise they are left to
+the next run, which is only safe if their times have a zone and can be compared with the node's clock.
 """
 
+import re
 from collections.abc import Mapping
 
-from plugins import selection
-from plugins.api import Batch, CollectContext, Record
+from plugins import ordering, selection
+from plugins.api import Batch, CollectContext, Dropped, Record
 from plugins.ordering import values_of
+
+_ABSOLUTE = re.compile(r".*:\d\d(\.\d+)? ?(Z|GMT|UTC|[+-]\d\d(:?\d\d)?)|[\d.]{10,}", re.IGNORECASE)
+"""A time with a zone, or a count since 1970."""
 
 
 class Selection:
@@ -41,6 +50,31 @@ class Selection:
         self._chosen = chosen = self._chosen or self._choose(batch.records)
         batch.high = chosen.high(batch.records)
         batch.records, batch.dropped = chosen.kept(batch.records)
+
+    def limit(self, batch: Batch, began: str) -> None:
+        """Keep the records that changed since the run `began` from moving the cursor. Call it after `apply`."""
+        if self._chosen is None or (since := self._context.request.since) is None:
+            return
+        is_recent = ordering.after(began, inclusive=True, read=self._chosen.layout.read)
+        values = values_of(batch.records, self.field)
+        if since.keyed:
+            older = [
+                record for record, value in zip(batch.records, values, strict=True) if not is_recent(value)
+            ]
+            if len(older) < len(
+                values
+            ):  # prefer the API's own spelling of a time; a first run must leave a cursor
+                high = self._chosen.high(older) or ordering.High().over(values_of(older, self.field)).best
+                batch.high = high or (began if since.value is None else "")
+            return
+        later = [is_recent(value) and _ABSOLUTE.fullmatch(str(value)) is not None for value in values]
+        if any(later):
+            batch.records = [
+                record for record, is_later in zip(batch.records, later, strict=True) if not is_later
+            ]
+            batch.high = self._chosen.high(batch.records)
+            reason = "changed after the run began, so a later run collects it"
+            batch.dropped = [*batch.dropped, Dropped(reason, sum(later), expected=True)]
 
     def _choose(self, records: list[Record]) -> selection.Selection:
         layouts = {self.field: self.layout} if self.layout else {}

@@ -5,7 +5,7 @@ page is a batch. The rate limit counts requests.
 
 The position is `{"done": true}` at the end. Otherwise it names the next page, as `plugins.http.levels` explains. If
 the time to collect is cut into windows, `from` and `until` in it say which part is still missing. `as` is the form of
-the times.
+the times. `began` is the time at which an incremental run began.
 """
 
 import contextlib
@@ -121,8 +121,14 @@ class HttpCollector:
         rest = dict(position or {})
         asked = not self._options.used.isdisjoint({"since", "until"})
         selection = Selection(context, self._options.formats, asked=asked, layout=rest.pop("as", ""))
+        began = rest.pop("began", _instant(self._context.clock()))
         async with contextlib.aclosing(self._batches(selection, rest)) as batches:
             async for batch in batches:
+                if selection.open and (
+                    position is not None or batch.end is not DONE
+                ):  # one page is a snapshot
+                    selection.limit(batch, began)
+                    batch.end = DONE if batch.end is DONE else {**batch.end, "began": began}
                 if selection.layout and batch.end is not DONE:
                     batch.end = {**batch.end, "as": selection.layout}
                 batch.start, position = position, batch.end

@@ -4,6 +4,7 @@
     values       BSON values as JSON values, and back
     queries      the filters that cut a collection into shards and select documents
     source       reads a collection by ranges of `_id`
+    incremental  fixes the upper bound of an incremental run
     changes      follows the changes of a collection
     sink         writes documents and the shard's position
     staging      holds the records of a run until it is published

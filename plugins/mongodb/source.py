@@ -3,9 +3,11 @@
 A run is cut into ranges of `_id`, which are read in parallel. The cuts come from a random sample, so they suit every
 kind of `_id`. A position is the `_id` of the last document read.
 
-A full run ends at the highest `_id` that existed when it was planned. An incremental run also leaves out documents
-whose field has risen above the highest value at planning time. They changed while the run was reading, and the next run
-collects them. Otherwise the cursor would pass documents that changed after they were read.
+A run ends at the highest `_id` that existed when it was planned. An incremental run also has an upper bound for its
+field; see `plugins.mongodb.incremental`.
+
+`ShardPlan.end` is the last position of the shard and a `Window`, which is None in a full run. Plans of version 1.0.0
+have the position of the field's highest value in place of the window.
 """
 
 import functools
@@ -25,9 +27,12 @@ from plugins.api import (
     Dropped,
     PluginContext,
     ShardPlan,
+    Since,
     Stream,
 )
+from plugins.boundary import Note, find_future_limit, plan_boundary
 from plugins.mongodb.connection import Mongo, MongoOptions, explained
+from plugins.mongodb.incremental import Window, WindowFilter, find_bound, find_boundary_documents
 from plugins.mongodb.queries import Filter, after, at_most, near
 from plugins.mongodb.values import (
     as_position,
@@ -78,6 +83,7 @@ class MongoCollector:
         self._context = context
         self._options: Any = context.options
         self._mongo = Mongo(context.options, context.network)
+        self.notes: dict[str, Any] = {}
 
     async def check(self) -> None:
         """Connect, and look for the collection."""
@@ -92,24 +98,55 @@ class MongoCollector:
         with explained(self._options):
             collection = await self._mongo.existing()
             selects = request.range or request.since
-            last = await highest(collection, "_id")
-            if last is not None and selects is not None:
+            if selects is not None:
                 await _check_field(collection, selects.field)
             if request.range is not None:
                 slices = enumerate(range_slices(request))
                 return [ShardPlan(key=f"{index:04d}", covers=covers) for index, covers in slices]
-            until = None if request.since is None else await highest(collection, request.since.field)
+            windows = (
+                [None]
+                if request.since is None
+                else await self._plan_windows(collection, request, request.since)
+            )
+            last = await highest(
+                collection, "_id"
+            )  # after the bound, or documents below it could lie beyond the end
             shards = min(int(request.hints.get("shards") or 1), MAX_SHARDS)
             cuts = await _cuts(collection, shards, last)
         ends = [*cuts, None if last is None else as_position(last)]
+        spans = [(start, [end, windows[0]]) for start, end in zip([None, *cuts], ends, strict=True)]
+        spans += [(None, [None, window]) for window in windows[1:]]
         return [
-            ShardPlan(key=f"{index:04d}", start=start, end=[end, as_position(until)])
-            for index, (start, end) in enumerate(zip([None, *cuts], ends, strict=True))
+            ShardPlan(key=f"{index:04d}", start=start, end=msgspec.to_builtins(end))
+            for index, (start, end) in enumerate(spans)
         ]
+
+    async def _plan_windows(
+        self, collection: "Collection", request: CollectRequest, since: Since
+    ) -> Sequence[Window | None]:
+        """Return the window of the ordinary shards, followed by one for each group at the boundary."""
+        latest = find_future_limit(self._context.clock())
+        window = Window(await find_bound(collection, self._user_filter, since, latest), latest)
+        if since.keyed:
+            return [window]
+        last = msgspec.convert(request.notes.get(collection.name, ()), Note)
+        documents = await find_boundary_documents(collection, self._user_filter, since, window)
+        boundary = plan_boundary(since, window.bound, documents, last)
+        if boundary.note != last:
+            self.notes[collection.name] = msgspec.to_builtins(boundary.note)
+        if boundary.unidentified:
+            await self._context.alert(boundary.describe_loss(collection.name, since.field), critical=True)
+        ordinary = msgspec.structs.replace(
+            window, below=boundary.covers_bound, apart=boundary.note.odd is not None
+        )
+        return [ordinary, *(msgspec.structs.replace(window, group=group) for group in boundary.groups)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """If the shard selects documents, a batch may have no records and only move the position."""
-        selection = selection_of(context, reports=context.shard.key == FIRST)
+        window, since = _window_of(context.shard), context.request.since
+        within = None if window is None or since is None else WindowFilter(window, since)
+        grouped = window is not None and window.group is not None
+        selection = None if grouped else selection_of(context, reports=context.shard.key == FIRST)
         position, stream = context.resume, self._options.stream
         with explained(self._options):
             collection = await self._mongo.collection()
@@ -125,9 +162,12 @@ class MongoCollector:
                 end = as_position(last["_id"])
                 found, rejected = records(page)
                 kept, dropped = (found, ()) if selection is None else selection.kept(found)
-                yield Batch(
+                batch = Batch(
                     stream, kept, position, end, len(page), rejected, dropped, fields=hidden_types(last)
                 )
+                if within is not None:
+                    within.apply(batch)
+                yield batch
                 position = end
 
     async def shutdown(self) -> None:
@@ -136,15 +176,25 @@ class MongoCollector:
     def _filter(self, context: CollectContext, low: Any) -> Filter:
         """What is left of the shard after this `_id`."""
         request, shard = context.request, context.shard
-        end, until = (None if text is None else from_position(text) for text in shard.end or (None, None))
-        parts = [after(low, end)]
+        end, limit = shard.end or (None, None)
+        parts = [after(low, None if end is None else from_position(end)), self._user_filter]
         if request.range is not None and shard.covers is not None:
             parts.append(near(request.range.field, *shard.covers))
-        if request.since is not None:
-            parts.append(near(request.since.field, request.since.value))
-            parts += [] if until is None else [at_most(request.since.field, until)]
-        parts.append(json_util.loads(json.dumps(self._options.filter)))
+        if (since := request.since) is not None:
+            window = _window_of(shard)
+            parts.append(near(since.field, since.value) if window is None else window.narrow(since))
+            if isinstance(limit, str) and (until := from_position(limit)) is not None:
+                parts.append(at_most(since.field, until))
         return {"$and": parts}
+
+    @property
+    def _user_filter(self) -> Filter:
+        parsed: Filter = json_util.loads(json.dumps(self._options.filter))
+        return parsed
+
+
+def _window_of(shard: ShardPlan) -> Window | None:
+    return msgspec.convert(shard.end[1], Window) if shard.end and isinstance(shard.end[1], dict) else None
 
 
 async def pages(
@@ -216,9 +266,9 @@ async def _cuts(collection: "Collection", shards: int, last: Any) -> list[str]:
 
 
 async def _check_field(collection: "Collection", field: str) -> None:
-    """Raises Permanent if no document has the field."""
-    if await collection.find_one({field: {"$exists": True}}, {"_id": 1}) is None:
-        sample = await collection.find_one() or {}
+    """Raises Permanent if there are documents, but none has the field."""
+    sample = await collection.find_one()
+    if sample and await collection.find_one({field: {"$exists": True}}, {"_id": 1}) is None:
         check_field(field, list(sample), collection.name)
 
 
