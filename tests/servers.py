@@ -227,6 +227,24 @@ def postgresql() -> Iterator[str]:
         yield url
 
 
+@pytest.fixture(scope="session")
+def pgbouncer(postgresql: str) -> Iterator[str]:
+    """PgBouncer in transaction mode, with three server connections for each database. Yields its URL."""
+    port, target = free_ports(1), postgresql.rpartition(":")[2]
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        folder.chmod(0o755)
+        (folder / "pgbouncer.ini").write_text(
+            f"[databases]\n* = host=127.0.0.1 port={target} user=postgres\n"
+            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n"
+            "pool_mode = transaction\ndefault_pool_size = 3\nserver_round_robin = 1\n"
+        )
+        user = ["--user=postgres"] if os.geteuid() == 0 else []  # it refuses to run as root
+        command = [program("pgbouncer", "/usr/sbin"), *user, "pgbouncer.ini"]
+        with running(command, folder, lambda: socket.create_connection(("127.0.0.1", port), 1).close()):
+            yield f"postgresql://postgres@127.0.0.1:{port}"
+
+
 # ---- RabbitMQ
 
 

@@ -12,8 +12,10 @@ from node.config import values as v
 
 _DATABASE = r"[^\s/]+/[^\s/?]+"
 URLS = {
-    "mysql": v.text(rf"(mysql|mariadb)://\S+@{_DATABASE}", "a URL like mysql://user@host/database"),
-    "postgresql": v.text(rf"postgres(ql)?://\S+@{_DATABASE}", "a URL like postgresql://user@host/database"),
+    "mysql": v.text(rf"(mysql|mariadb)://\S+@{_DATABASE}(\?\S*)?", "a URL like mysql://user@host/database"),
+    "postgresql": v.text(
+        rf"postgres(ql)?://\S+@{_DATABASE}(\?\S*)?", "a URL like postgresql://user@host/database"
+    ),
     "mongodb": v.text(rf"mongodb(\+srv)?://{_DATABASE}(\?\S*)?", "a URL like mongodb://user@host/database"),
     "rabbitmq": v.text(r"amqps?://\S+", "a URL like amqp://user@host/vhost"),
     "redis": v.text(r"rediss?://[^\s/]+(/\d*)?", "a URL like redis://host:6379/0"),
@@ -40,6 +42,19 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
         return self.password_file.read_text(encoding="utf-8", errors="replace").rstrip("\r\n")
 
 
+def _check_sql_url(url: str) -> None:
+    from plugins.sql.place import OpenPassword, parse
+
+    try:
+        parse(url)
+    except OpenPassword:
+        raise ValueError(
+            "without the parameter password: put it into the file that password_file names"
+        ) from None
+    except ValueError as error:
+        raise ValueError(f"corrected, because it {error}") from None
+
+
 def _url(store: str) -> v.Parser:
     def parse(raw: Any, base: Path) -> str:
         url: str = URLS[store](raw, base)
@@ -47,6 +62,8 @@ def _url(store: str) -> v.Parser:
             raise ValueError(f"without the password: put it into the file stores.{store}.password_file")
         if store in EXTRAS and find_spec(EXTRAS[store][0]) is None:
             raise ValueError(f"left out until you run pip install 'collect-node[{EXTRAS[store][1]}]'")
+        if store in ("mysql", "postgresql"):
+            _check_sql_url(url)
         return url
 
     return parse

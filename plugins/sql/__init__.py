@@ -7,6 +7,7 @@
     connection   the options that they share, and how to connect
     place        the URL of a database, taken apart and checked
     database     what source and sink ask of a database
+    server       deadlines and keepalive for the connections to servers
     mysql, postgresql, sqlite
                  implement it, each with its driver
     values       turns values of databases into JSON values

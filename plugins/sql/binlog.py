@@ -108,23 +108,27 @@ async def follow(
         only_events=[*_KINDS, XidEvent, QueryEvent, RotateEvent, HeartbeatLogEvent],
         only_tables=[".".join(table)],
     )
+    stream.MYSQL_EXPECTED_ERROR_CODES = []  # it would reconnect in the middle of a transaction, without keepalive
     skipped, place = place.rows, msgspec.structs.replace(place, rows=0)
     rows: dict[tuple[Any, ...], Change] = {}
     begun = time.monotonic()
-    with log.explained():
-        async for event in stream:
-            if type(event) in _KINDS:
-                found = _keys(event, key)
-                change = Change(_KINDS[type(event)], event.timestamp)
-                rows |= {part: change for some in found[max(0, skipped - place.rows) :] for part in some}
-                place = msgspec.structs.replace(place, rows=place.rows + len(found))
-            elif (following := _after(event, place, table)) != place:
-                skipped, place = 0, following
-            if isinstance(event, HeartbeatLogEvent) or _order(place) >= _order(end):
-                behind = False
-            if len(rows) >= most or time.monotonic() - begun >= PAUSE:
-                yield Changes(rows, place, behind)
-                rows, begun = {}, time.monotonic()
+    while True:
+        async with (
+            log.guard()
+        ):  # an idle server sends heartbeats, so silence means that the connection is lost
+            event = await anext(stream)
+        if type(event) in _KINDS:
+            found = _keys(event, key)
+            change = Change(_KINDS[type(event)], event.timestamp)
+            rows |= {part: change for some in found[max(0, skipped - place.rows) :] for part in some}
+            place = msgspec.structs.replace(place, rows=place.rows + len(found))
+        elif (following := _after(event, place, table)) != place:
+            skipped, place = 0, following
+        if isinstance(event, HeartbeatLogEvent) or _order(place) >= _order(end):
+            behind = False
+        if len(rows) >= most or time.monotonic() - begun >= PAUSE:
+            yield Changes(rows, place, behind)
+            rows, begun = {}, time.monotonic()
 
 
 def _order(place: Place) -> tuple[int, str, int]:

@@ -30,11 +30,19 @@ class SqlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         Tls,
         about(
             "Whether the connection is encrypted. `auto`: if the server can. `on`: always. `verify`: always, and the "
-            "server must prove its name with a certificate.",
+            "server must prove its name with a certificate. `off`: never. The URL may set it too; the safer one wins.",
             "verify",
         ),
     ] = "auto"
-    timeout: Annotated[float, about("Seconds that one statement may take.", 60, gt=0, le=86_400)] = 600.0
+    timeout: Annotated[
+        float,
+        about(
+            "Seconds that one statement may take. A connection that stays silent for longer is replaced.",
+            60,
+            gt=0,
+            le=86_400,
+        ),
+    ] = 600.0
 
     def __post_init__(self) -> None:
         if self.url and self.path:

@@ -13,11 +13,13 @@ from typing import Any, ClassVar, NamedTuple, Self
 
 import msgspec
 
-from plugins.api import CollectError, Permanent, Record
+from plugins.api import CollectError, Permanent, Record, Retryable
 
 VALUE = "\0"
 """The place of a value in a statement. No database allows this character in a statement."""
 
+LOCK_PATIENCE = 3600.0
+"""Seconds for which a shard that makes no progress keeps trying to get a lock."""
 KINDS = (
     "boolean", "integer", "decimal", "number", "text", "date", "time", "datetime", "timestamp", "binary", "json"
 )  # fmt: skip
@@ -383,6 +385,11 @@ class Database(abc.ABC):
         if not keep:
             await self.run(f"ROLLBACK TO SAVEPOINT {name}")
         await self.run(f"RELEASE SAVEPOINT {name}")
+
+
+def lock_wait_error(message: str) -> Retryable:
+    """Return the error for a lock that another transaction holds. However often it comes, it is only a wait."""
+    return Retryable(message, code="busy", after=1.0, patience=LOCK_PATIENCE)
 
 
 def upserting(db: Database, columns: Sequence[str], key: Sequence[str]) -> str:

@@ -6,11 +6,12 @@ Values are sent as literals that the driver escapes. Never give it a dict of val
 # ruff: noqa: S608 -- identifiers are quoted, values are escaped
 
 import array
+import asyncio
 import contextlib
 import logging
 import re
 import ssl
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, Self
 
@@ -28,16 +29,17 @@ from plugins.sql.database import (
     VALUE,
     Column,
     Condition,
-    Database,
     Index,
     Page,
     Row,
     SortKey,
     Table,
     WriteRules,
+    lock_wait_error,
 )
 from plugins.sql.kinds import INT64
 from plugins.sql.place import Access, shown, tls_context, unreachable
+from plugins.sql.server import MAX_CLEANUP, MAX_STALL, ServerDatabase, detect_dead_peer
 from plugins.sql.values import (
     as_text,
     decimal,
@@ -58,7 +60,7 @@ FIXED = "BINARY"
 """`Column.type` of bytes of a fixed length. The binary log leaves out zeros at their end."""
 UTF8 = 4
 """The bytes that the server counts per character."""
-NO_TABLE = 1146
+NO_TABLE, LOCK_TIMEOUT = 1146, 1205
 CLIENT, CANNOT_CONNECT = 2000, 2003
 """Error numbers from CLIENT upwards come from the driver: the connection broke."""
 INSTANTS = ("timestamp", "datetime", "date")
@@ -145,7 +147,9 @@ _ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
     NO_TABLE: (Permanent, "source-missing", "check the name of the table"),
     **dict.fromkeys(_BAD_VALUE, (Permanent, "value", "")),
     **dict.fromkeys(_BAD_ROW, (Permanent, "refused", "")),
-    1205: (Retryable, "busy", "another transaction locks the same rows"),
+    **dict.fromkeys(
+        (1053, 1158, 1159, 1160, 1161, 1317, 1927), (Retryable, "unreachable", "")
+    ),  # ended by the server
     1213: (Retryable, "conflict", "two transactions waited for each other"),
     1227: (Permanent, "permission", "ask for the privileges REPLICATION SLAVE and REPLICATION CLIENT"),
     1236: (Permanent, "source-changed", _LOG_GONE),
@@ -188,8 +192,8 @@ WHERE referenced_table_name IS NOT NULL
   AND {{own}}table_schema = coalesce({VALUE}, DATABASE()) AND {{own}}table_name = {VALUE}"""
 
 
-class Mysql(Database):
-    """A connection to MySQL or MariaDB. Call `connect` first."""
+class Mysql(ServerDatabase):
+    """A connection to MySQL or MariaDB."""
 
     name = "MySQL"
     exact_text = "CAST(CAST({} AS CHAR) AS BINARY)"
@@ -199,12 +203,13 @@ class Mysql(Database):
     null_test = "<=> NULL"  # IS NULL is also true of a zero date
     row_comparisons = False
 
+    driver_errors = (errors.MySQLError,)
+
     def __init__(self, access: Access) -> None:
-        self.where = str(access.place)
+        super().__init__(access)
         self.connection: Any = None
         """The driver's connection, for reading the binary log."""
-        self._access = access
-        self._busy = False
+        self._transport: Any = None
         self._mariadb = False
         self._max_packet = 0
         self._reading: Any = None
@@ -221,9 +226,12 @@ class Mysql(Database):
             "conv": _DECODERS,
             "autocommit": True,
             "binary_prefix": True,
+            "connect_timeout": self._connect_timeout,
         }
-        with self.explained():
+        async with self.guard(self._connect_timeout):
             self.connection = await _connected(settings, self._access)
+        self._transport = self.connection._transport  # noqa: SLF001 -- the driver has no options for keepalive
+        detect_dead_peer(self._transport)
         self._mariadb = "MariaDB" in self.connection.server_version
         exact = "utf8mb4_nopad_bin" if self._mariadb else "utf8mb4_bin"
         self.types = {**_TYPES, "name": f"VARCHAR(190) CHARACTER SET utf8mb4 COLLATE {exact}"}
@@ -233,7 +241,11 @@ class Mysql(Database):
             else f"max_execution_time = {timeout * 1000:.0f}"
         )
         strict = "sql_mode = concat(@@sql_mode, ',STRICT_ALL_TABLES')"
-        await self.run(f"SET time_zone = '+00:00', {strict}, {limit}")
+        wait = max(1, int(self._lock_wait))
+        waits = (
+            f"innodb_lock_wait_timeout = {wait}, lock_wait_timeout = {wait}, net_read_timeout = {MAX_STALL}"
+        )
+        await self.run(f"SET time_zone = '+00:00', {strict}, {limit}, {waits}")
         await self.run("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         [[self._max_packet]] = await self.rows("SELECT @@max_allowed_packet")
         return self
@@ -273,7 +285,7 @@ class Mysql(Database):
         return msgspec.structs.replace(key, **changes)
 
     async def run(self, statement: str, *values: Any) -> None:
-        with self.explained():
+        async with self.guard():
             await self.connection.cursor().execute(self._filled(statement, values))
 
     async def rows(self, statement: str, *values: Any) -> Sequence[Row]:
@@ -284,7 +296,7 @@ class Mysql(Database):
     ) -> Page:
         rows: list[Row] = []
         size = 0
-        with self.explained():
+        async with self.guard():
             cursor = self.connection.cursor(SSCursor)
             await cursor.execute(self._filled(statement, values))
             while fresh := await cursor.fetchmany(CHUNK):
@@ -295,7 +307,7 @@ class Mysql(Database):
             else:
                 await cursor.close()
                 return Page(rows)
-        self.connection.close()  # otherwise the driver reads on to the end of the result
+        self._abort()  # otherwise the driver reads on to the end of the result
         await self.connect()
         return Page(rows, cut=True)
 
@@ -303,17 +315,21 @@ class Mysql(Database):
         if read_only and self._reading is not self.connection:
             await self.run(_READING)
             self._reading = self.connection
+        # This setting also ends connections that are idle between transactions, so `end` restores it.
+        await self.run(f"SET wait_timeout = {MAX_STALL}")
         await self.run("START TRANSACTION READ ONLY" if read_only else "START TRANSACTION")
 
     async def end(self, *, commit: bool) -> None:
-        if not self._busy:  # otherwise a cancellation has closed the connection, and `close` does the rest
+        if commit or not self._interrupted:  # otherwise the connection is closed, and `close` does the rest
             await self.run("COMMIT" if commit else "ROLLBACK")
+            await self.run("SET wait_timeout = DEFAULT")
 
     async def close(self) -> None:
-        if self._busy:
-            await self._kill()
-        if self.connection is not None:
-            self.connection.close()
+        self._abort()
+        if self._interrupted and self.connection is not None:
+            self._interrupted = False
+            with contextlib.suppress(CollectError, TimeoutError):
+                await asyncio.wait_for(self._kill(), min(MAX_CLEANUP, self._access.timeout))
 
     async def tables(self, schema: str | None) -> dict[str, int | None]:
         statement = (
@@ -351,7 +367,7 @@ class Mysql(Database):
 
     async def columns(self, source: str) -> Sequence[Column]:
         """The server refuses to prepare more than one statement, so `source` cannot hold a second one."""
-        with self.explained():
+        async with self.guard():
             prepared = await self.connection.prepare(f"SELECT * FROM {source} LIMIT 0")
             result = await prepared.execute(())
             await prepared.close()
@@ -416,7 +432,8 @@ class Mysql(Database):
         try:
             await super().delete(table, where)
         finally:
-            await self.run("SET foreign_key_checks = DEFAULT")
+            if not self._interrupted:
+                await self.run("SET foreign_key_checks = DEFAULT")
 
     async def insert(
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
@@ -454,14 +471,15 @@ class Mysql(Database):
         if not filled:
             return False
         marks = ", ".join("?" if column.count(None) < len(column) else "NULL" for column in columns)
-        with self.explained():
+        async with self.guard():
             statement = await self.connection.prepare(f"{begin} ({marks}) {end}")
             try:
                 await statement.execute_bulk([*zip(*filled, strict=True)])
             except ValueError:  # values of different types in one column
                 return False
             finally:
-                await statement.close()
+                if self.connection.connected:  # after a cancellation, its error would hide that
+                    await statement.close()
         return True
 
     def encode(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
@@ -518,28 +536,27 @@ class Mysql(Database):
         return first + "".join(literal + part for literal, part in zip(literals, rest, strict=True))
 
     async def _kill(self) -> None:
-        """Stop a statement that a cancelled job left running. The server would otherwise work on it to the end."""
+        """Stop a statement that was interrupted. The server would otherwise work on it to the end."""
         other = Mysql(self._access)
-        with contextlib.suppress(CollectError):
+        try:
             await other.connect()
             await other.run(f"KILL QUERY {self.connection.thread_id()}")
-            await other.close()
+        finally:
+            other._abort()
 
-    @contextlib.contextmanager
-    def explained(self) -> Iterator[None]:
-        """Turn errors of the driver into errors that name the remedy."""
-        self._busy = True
-        try:
-            yield
-        except (errors.MySQLError, OSError, TimeoutError) as error:
-            self._busy = False
-            raise self._error(error) from error
-        self._busy = False
+    def _abort(self) -> None:
+        if self._transport is not None:
+            with contextlib.suppress(AttributeError):  # a TLS transport that was closed
+                self._transport.abort()  # the driver's `close` would wait until its buffer is sent
+            self._transport = None
+            self.connection.close()
 
     def _error(self, error: BaseException) -> CollectError:
         number = _number(error)
         if number in (0, CANNOT_CONNECT):
             return unreachable(self._access, error.__cause__ or error)
+        if number == LOCK_TIMEOUT:
+            return lock_wait_error(f"{self.where}: another transaction holds a lock that this one needs")
         if str(GUARD) in str(error) and "BIGINT UNSIGNED" in str(error):
             reason = "a row with another key has the same value in a unique index, as the table's collation compares it"
             return Permanent(f"{self.where}: {reason}", code="refused")
@@ -552,7 +569,7 @@ class Mysql(Database):
 
 async def _connected(settings: dict[str, Any], access: Access) -> Any:
     tls, server = access.tls, (access.place.host, access.place.port)
-    if tls != "auto" or server not in _without_tls:
+    if tls != "off" and (tls != "auto" or server not in _without_tls):
         try:
             return await asyncmy.connect(**settings, ssl=tls_context(access))
         except errors.OperationalError as error:

@@ -5,13 +5,15 @@ a pooler such as PgBouncer may sit in between.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+import asyncio
 import contextlib
 import functools
 import hashlib
 import io
 import itertools
+import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Any, Self
 
 import asyncpg
@@ -23,7 +25,6 @@ from plugins.sql.database import (
     VALUE,
     Column,
     Condition,
-    Database,
     Index,
     OpenTransaction,
     Page,
@@ -31,11 +32,16 @@ from plugins.sql.database import (
     SortKey,
     Table,
     WriteRules,
+    lock_wait_error,
     upserting,
 )
 from plugins.sql.place import Access, shown, tls_context, unreachable
+from plugins.sql.server import MAX_CLEANUP, MAX_STALL, ServerDatabase, detect_dead_peer
 from plugins.sql.values import as_text, decimal, finite, from_base64, iso, single, to_base64
 
+APPLICATION = "collect-node"
+"""Begins the `application_name` of each transaction."""
+LOCK_TIMEOUT = "55P03"
 ESCAPE = re.compile(rb"\\(?:u....|.)")
 CONTROL = re.compile(rb"\\[bfnrtu]")
 """The escapes of JSON: all of them, and those that COPY does not know."""
@@ -78,6 +84,7 @@ _ERRORS: dict[str, tuple[type[CollectError], str, str]] = {
     "54000": (Permanent, "value", ""),  # too large for a row or an index
     **dict.fromkeys(("21000", "23", "44", "P0001"), (Permanent, "refused", "")),  # P0001: raised by a trigger
     "25006": (Permanent, "query", "a source may only read"),
+    "25P03": (Retryable, "unreachable", ""),
     "28": (Permanent, "credentials", _CREDENTIALS),
     "3D000": (Permanent, "source-missing", "check the database in the URL"),
     "40": (Retryable, "conflict", "two transactions waited for each other"),
@@ -85,7 +92,6 @@ _ERRORS: dict[str, tuple[type[CollectError], str, str]] = {
     "42P01": (Permanent, "source-missing", "check the name of the table"),
     "53100": (Retryable, "disk-full", "free some space on the disk of the server"),
     "53": (Retryable, "busy", "the server lacks a resource"),
-    "55P03": (Retryable, "busy", "another transaction locks the table"),
     "57014": (Permanent, "timeout", "raise timeout, or create an index on the columns of key and range"),
     "57": (Retryable, "unreachable", ""),
     "58": (Retryable, "unreachable", ""),
@@ -93,8 +99,8 @@ _ERRORS: dict[str, tuple[type[CollectError], str, str]] = {
 """By SQLSTATE or its class, the first two characters."""
 
 
-class Postgresql(Database):
-    """A connection to PostgreSQL. Call `connect` first."""
+class Postgresql(ServerDatabase):
+    """A connection to PostgreSQL."""
 
     name = "PostgreSQL"
     longest = 63
@@ -115,12 +121,16 @@ class Postgresql(Database):
         "json": "jsonb",
     }
 
+    driver_errors = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError)
+
     def __init__(self, access: Access) -> None:
-        self.where = str(access.place)
-        self._access = access
+        super().__init__(access)
         self._connection: Any = None
         self._operators: dict[str, str] = {}
         """Type -> the schema of its comparison operators, for the types of extensions that `columns` has met."""
+        self._in_transaction = False
+        self._blocked = False
+        """A statement of this transaction has waited for a lock in vain."""
 
     async def connect(self) -> Self:
         access, place = self._access, self._access.place
@@ -132,14 +142,16 @@ class Postgresql(Database):
             password=access.password,
             database=place.database or None,
             statement_cache_size=0,
+            timeout=None,
         )
-        with self._explained():
+        async with self.guard(self._connect_timeout):
             try:  # not the driver's mode "prefer": it omits the server name, which some hosts need for routing
-                self._connection = await connect(ssl=tls_context(access))
+                self._connection = await connect(ssl=access.tls != "off" and tls_context(access))
             except (OSError, asyncpg.InvalidAuthorizationSpecificationError) as error:
                 if access.tls != "auto" or "SSL" not in str(error):
                     raise
                 self._connection = await connect(ssl=False)
+        detect_dead_peer(self._connection._transport)  # noqa: SLF001 -- the driver has no option for keepalive
         return self
 
     def quoted(self, *names: str) -> str:
@@ -181,7 +193,7 @@ class Postgresql(Database):
             return ()
 
     async def run(self, statement: str, *values: Any) -> None:
-        with self._explained():
+        async with self._statement():
             await self._connection.execute(_numbered(statement), *values)
 
     async def rows(self, statement: str, *values: Any) -> Sequence[Row]:
@@ -190,10 +202,11 @@ class Postgresql(Database):
     async def page(
         self, statement: str, values: Sequence[Any], long: Sequence[int] = (), most: int = 0
     ) -> Page:
-        with self._explained():
+        async with self._statement():
             if not long:
                 return Page(await self._connection.fetch(_numbered(statement), *values))
-            cursor = await self._connection.cursor(_numbered(statement), *values)
+            # not `connection.cursor`: it names its statement, which would stay on a pooler's server connection
+            cursor = await (await self._connection.prepare(_numbered(statement), name="")).cursor(*values)
             rows: list[Row] = []
             size = 0
             while fresh := await cursor.fetch(CHUNK):
@@ -205,21 +218,37 @@ class Postgresql(Database):
 
     async def begin(self, *, read_only: bool) -> None:
         """All settings are local to the transaction, because a pooler may hand the connection to others afterwards."""
-        with self._explained():
-            await self._connection.execute(
-                f"BEGIN {'READ ONLY' if read_only else ''}; SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = ISO;"
-                "SET LOCAL extra_float_digits = 3;"
-                f"SET LOCAL IntervalStyle = iso_8601; SET LOCAL statement_timeout = {self._access.timeout * 1000:.0f}"
-            )
+        settings = {
+            "TimeZone": "UTC",
+            "DateStyle": "ISO",
+            "IntervalStyle": "iso_8601",
+            "extra_float_digits": 3,
+            "statement_timeout": math.ceil(self._access.timeout * 1000),
+            "lock_timeout": math.ceil(self._lock_wait * 1000),
+            "idle_in_transaction_session_timeout": MAX_STALL * 1000,
+            "application_name": f"{APPLICATION} {self._access.place.application_name}".strip(),
+        }
+        local = "".join(f"; SET LOCAL {name} = '{value}'" for name, value in settings.items())
+        async with self.guard():
+            await self._connection.execute(f"BEGIN {'READ ONLY' if read_only else ''}{local}")
+        self._in_transaction = True
 
     async def end(self, *, commit: bool) -> None:
-        await self.run("COMMIT" if commit else "ROLLBACK")
+        self._in_transaction = False
+        async with self.guard(MAX_CLEANUP if self._interrupted else 0):
+            await self._connection.execute("COMMIT" if commit else "ROLLBACK")
+            if self._blocked:
+                self._blocked = False
+                await self._connection.execute(_END_STALLED.format(seconds=MAX_STALL))
 
     async def close(self) -> None:
         """The driver has already asked the server to cancel what a cancelled job left running."""
         if self._connection is not None:
-            with contextlib.suppress(asyncpg.PostgresError, asyncpg.InterfaceError, OSError):
-                await self._connection.close(timeout=2)
+            try:
+                with contextlib.suppress(OSError, *self.driver_errors):
+                    await asyncio.wait_for(self._connection.close(), min(MAX_CLEANUP, self._access.timeout))
+            finally:
+                self._abort()
 
     async def tables(self, schema: str | None) -> dict[str, int | None]:
         statement = (
@@ -258,8 +287,8 @@ class Postgresql(Database):
 
     async def columns(self, source: str) -> Sequence[Column]:
         """The server refuses to prepare more than one statement, so `source` cannot hold a second one."""
-        with self._explained():
-            prepared = await self._connection.prepare(f"SELECT * FROM {source}")
+        async with self._statement():
+            prepared = await self._connection.prepare(f"SELECT * FROM {source}", name="")
         attributes = prepared.get_attributes()
         if types := [found.type.oid for found in attributes if found.type.schema != "pg_catalog"]:
             for schema, name, operators in await self.rows(_OPERATORS, types):
@@ -353,7 +382,7 @@ class Postgresql(Database):
         return values
 
     async def _copy(self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]]) -> None:
-        with self._explained():
+        async with self._statement():
             await self._connection.copy_to_table(
                 table,
                 schema_name=schema,
@@ -392,18 +421,26 @@ class Postgresql(Database):
             json=json,
         )
 
-    @contextlib.contextmanager
-    def _explained(self) -> Iterator[None]:
-        """Turn errors of the driver into errors that name the remedy."""
-        try:
+    @contextlib.asynccontextmanager
+    async def _statement(self) -> AsyncIterator[None]:
+        """Run calls of the driver in a transaction, which is begun if there is none.
+
+        Only a transaction has the timeouts, and only then does a pooler keep all calls on one server connection.
+        """
+        async with contextlib.nullcontext() if self._in_transaction else self.transaction(), self.guard():
             yield
-        except (asyncpg.PostgresError, asyncpg.InterfaceError, OSError, TimeoutError) as error:
-            raise self._error(error) from error
+
+    def _abort(self) -> None:
+        if self._connection is not None:
+            self._connection.terminate()
 
     def _error(self, error: BaseException) -> CollectError:
         state = getattr(error, "sqlstate", None)
         if state is None and (isinstance(error, OSError | TimeoutError) or "SSL" in str(error)):
             return unreachable(self._access, error)
+        if state == LOCK_TIMEOUT:
+            self._blocked = True
+            return lock_wait_error(f"{self.where}: another transaction holds a lock that this one needs")
         state = state or "08"
         kind, code, remedy = _ERRORS.get(state) or _ERRORS.get(state[:2]) or (Permanent, "query", "")
         text = shown(str(error)).partition("\nHINT:" if remedy else "\0")[0].replace("\n", " ")
@@ -443,6 +480,13 @@ FROM others LEFT JOIN pg_stat_activity USING (pid)
 WHERE writes OR (datname = current_database() AND backend_type = 'client backend')"""
 
 
+_END_STALLED = f"""
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+WHERE usename = session_user AND datname = current_database() AND application_name ~ '^{APPLICATION}( |$)'
+  AND xact_start IS NOT NULL AND wait_event_type = 'Client' AND state_change < now() - interval '{{seconds}} s'"""
+"""Ends the transactions of other nodes that have stalled in the middle of a statement, for example during COPY. No
+timeout of the server applies while it waits for the rest of a statement.
+"""
 _COLUMN_RULES = f"""
 SELECT attname::text, attnotnull, atthasdef OR attidentity <> '', attgenerated <> '', attidentity = 'a'
 FROM pg_attribute WHERE attrelid = {VALUE}::text::regclass AND attnum > 0 AND NOT attisdropped"""

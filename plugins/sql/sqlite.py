@@ -28,6 +28,7 @@ from plugins.sql.database import (
     SortKey,
     Table,
     WriteRules,
+    lock_wait_error,
     upserting,
 )
 from plugins.sql.values import as_text, finite, to_base64
@@ -343,7 +344,7 @@ class Sqlite(Database):
             text = f"{self.where}: records that this run committed are missing: the file was deleted"
             return Retryable(text, code="sink-lost")
         if code.startswith(_BUSY):
-            return Retryable(f"{text}; another program has locked the file", code="busy")
+            return lock_wait_error(f"{text}; another program has locked the file")
         if code.startswith("SQLITE_FULL"):
             return Retryable(f"{text}; free some space", code="disk-full")
         if code == "SQLITE_INTERRUPT":

@@ -46,7 +46,7 @@ class Relay:
     """Forwards to `port` until clients have sent `limit` messages. Then it reads and forwards nothing more."""
 
     def __init__(self, port: int, limit: float) -> None:
-        self._target, self._limit = port, limit
+        self._target, self.limit = port, limit
         self.messages = 0
         self.keepalive: list[bool] = []
         """For each connection, whether the client has turned on TCP keepalive."""
@@ -78,12 +78,12 @@ class Relay:
         with contextlib.suppress(OSError):
             while data := await reader.read(1 << 16):
                 self.messages += client is not None
-                if self.messages > self._limit:
+                if self.messages > self.limit:
                     return
-                if client is not None and self._limit == math.inf:
+                if client is not None and self.limit == math.inf:
                     self.keepalive += read_keepalive(client.get_extra_info("peername"))
                 writer.write(data)
-            if self.messages <= self._limit:
+            if self.messages <= self.limit:
                 writer.close()
 
 

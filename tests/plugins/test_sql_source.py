@@ -86,7 +86,7 @@ async def test_the_network_rules_hold(base: Base) -> None:
         ({"table": "t"}, "url: is missing"),
         ({"url": "oracle://h/d", "table": "t"}, "url: must begin with mysql://, postgresql:// or sqlite:"),
         ({"url": "mysql://u:secret@h/d", "table": "t"}, "password: is part of the URL"),
-        ({"url": "mysql://h/d?ssl=1", "table": "t"}, "url: must have the form"),
+        ({"url": "mysql://h/d#x", "table": "t"}, "url: must have the form"),
         ({"url": "mysql://h:port/d", "table": "t"}, "url: must have the form"),
         ({"url": "mysql://h/d", "table": "t"}, "url: must name the user"),
         ({"url": "mysql://u@h/d"}, "table: needs exactly one of table, schema and query"),

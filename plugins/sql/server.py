@@ -1,0 +1,89 @@
+"""What MySQL and PostgreSQL share: no call waits for ever, and no stalled transaction keeps its locks.
+
+Every call has a deadline in the client. When it passes, the connection is dropped, and the next attempt opens another.
+
+The server does not notice a client whose host has died or frozen, and keeps the locks of its transaction. So each
+transaction asks the server to end it after `MAX_STALL` seconds without a word from the client. Whoever needs these
+locks waits for `MAX_LOCK_WAIT` seconds, and then tries again.
+"""
+
+import abc
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator
+from typing import ClassVar
+
+from plugins.api import CollectError, Retryable
+from plugins.net import enable_keepalive
+from plugins.sql.database import Database
+from plugins.sql.place import Access
+
+MAX_STALL = 30
+"""Seconds. With one more lock wait after it, a takeover is blocked for less than a minute."""
+MAX_LOCK_WAIT = 15
+"""Seconds that a statement waits for a lock."""
+MAX_CONNECT = 30.0
+"""Seconds to connect and sign in."""
+MAX_CLEANUP = 5.0
+"""Seconds to roll back, cancel or close after an interruption."""
+GRACE = 5.0
+"""Seconds for the server's own timeout error to arrive. That error tells a slow statement from a silent connection."""
+MAX_UNACKNOWLEDGED_MS = 60_000
+"""Keepalive probes are not sent while data waits for its acknowledgement, so this limit covers that case."""
+
+
+class ServerDatabase(Database):
+    """A connection to a server. Call `connect` first."""
+
+    driver_errors: ClassVar[tuple[type[Exception], ...]]
+
+    def __init__(self, access: Access) -> None:
+        self.where = str(access.place)
+        self._access = access
+        self._connect_timeout = access.place.connect_timeout or min(MAX_CONNECT, access.timeout + GRACE)
+        self._lock_wait = min(
+            MAX_LOCK_WAIT, access.timeout / 2
+        )  # shorter than `timeout`, whose error is permanent
+        self._interrupted = False
+        """The last call was cancelled or has missed its deadline, so the server may still be working on it."""
+
+    @contextlib.asynccontextmanager
+    async def guard(self, seconds: float = 0) -> AsyncIterator[None]:
+        """Give calls of the driver a deadline, by default `timeout`, and turn their errors into CollectErrors."""
+        seconds = seconds or self._access.timeout + min(GRACE, self._access.timeout)
+        deadline = asyncio.timeout(seconds)
+        errors: tuple[type[BaseException], ...] = (asyncio.CancelledError, OSError, *self.driver_errors)
+        try:
+            async with deadline:
+                yield
+        except errors as error:
+            self._interrupted = deadline.expired() or isinstance(error, asyncio.CancelledError)
+            if deadline.expired():
+                self._abort()
+            if isinstance(error, asyncio.CancelledError):
+                raise
+            if deadline.expired():
+                remedy = "check the network and the server, or raise timeout if a statement needs longer"
+                raise Retryable(
+                    f"{self.where}: no answer within {seconds:g} s; {remedy}", code="unreachable"
+                ) from None
+            raise self._error(error) from error
+        self._interrupted = False
+
+    @abc.abstractmethod
+    def _abort(self) -> None:
+        """Drop the connection without waiting for the server."""
+
+    @abc.abstractmethod
+    def _error(self, error: BaseException) -> CollectError:
+        """Turn an error of the driver into one that names the remedy."""
+
+
+def detect_dead_peer(transport: asyncio.BaseTransport) -> None:
+    """Make the operating system fail the connection within a minute if no packet arrives from the server."""
+    with contextlib.suppress(OSError):  # it has failed already, and the next call reports that
+        connection = transport.get_extra_info("socket")
+        enable_keepalive(connection)
+        if hasattr(socket, "TCP_USER_TIMEOUT"):
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, MAX_UNACKNOWLEDGED_MS)
