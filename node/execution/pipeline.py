@@ -42,6 +42,8 @@ from plugins.api import (
 
 _ONCE = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
 """For a replay of dead letters: one commit and one report, which lists every record that was rejected again."""
+_QUOTA_DELAY, _QUOTA_PATIENCE = 15.0, 86_400.0
+"""Seconds until the usage of a tenant includes what a shard has stored, and for which it may make no progress."""
 
 
 class Pipeline:
@@ -70,6 +72,7 @@ class Pipeline:
         self._background_commit: asyncio.Task[None] | None = None
         self._read_to: Position = None
         self._bytes = 0
+        self._new_bytes = 0
         self._dirty = False
         self._fresh = True
         self._first = True
@@ -184,6 +187,7 @@ class Pipeline:
         """
         self._step = self._source_step
         try:
+            self._check_quota()
             batch = await self._control.wait(stream.__anext__)
         except StopAsyncIteration:
             self._exhausted = True
@@ -201,6 +205,22 @@ class Pipeline:
             return None
         return batch
 
+    def _check_quota(self) -> None:
+        """End an attempt that has read more than a whole quota of its tenant.
+
+        Quotas only keep shards from starting. Without this, one endless or highly compressed file could fill the disk.
+        """
+        if self._new_bytes > self._cadence.commit_bytes:
+            quota = self._plugins.byte_quota
+            if quota is not None and self._new_bytes > quota:
+                raise Retryable(
+                    f"the shard has read more than the tenant's quota of {quota:,} bytes; it continues when the "
+                    "quotas storage and bytes_per_day allow it",
+                    after=_QUOTA_DELAY,
+                    patience=_QUOTA_PATIENCE,
+                    code="quota",
+                )
+
     async def _take(self, batch: Batch) -> None:
         """Send one batch through the transforms and sinks, then commit or report if that is due."""
         await self._settle()
@@ -217,6 +237,7 @@ class Pipeline:
         self._dirty = self._dirty or not same(batch.end, self._read_to)
         self._read_to, self._fresh = batch.end, False
         self._bytes += batch.bytes
+        self._new_bytes += batch.bytes if self._sinks.moving else 0
         await self._due()
 
     async def _due(self) -> None:

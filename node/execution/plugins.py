@@ -344,12 +344,17 @@ class JobPlugins:
             programs=host.programs,
         )
 
+    @property
+    def byte_quota(self) -> int | None:
+        """The lowest quota of the tenant that counts bytes; None: it has none."""
+        policy = self.job.policy
+        quotas = () if policy is None else (policy.storage, policy.bytes_per_day)
+        return min((quota for quota in quotas if quota is not None), default=None)
+
     def _find_download_limit(self) -> int:
         """The limit of the node, or a quota of the tenant if that is lower."""
         limit: int = getattr(self._host.network, "max_download", MAX_DOWNLOAD)
-        policy = self.job.policy
-        quotas = () if policy is None else (policy.storage, policy.bytes_per_day)
-        return min([limit, *(int(quota) for quota in quotas if quota is not None)])
+        return limit if self.byte_quota is None else min(limit, self.byte_quota)
 
     async def _alert(self, text: str, *, critical: bool = False) -> None:
         if self._host.ask is not None:

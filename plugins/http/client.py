@@ -1,5 +1,6 @@
 """Sends the requests of one plugin instance: authenticates them and respects the rate limit."""
 
+import re
 from collections.abc import Callable
 
 from yarl import URL
@@ -11,6 +12,8 @@ from plugins.http.fetch import Answer, Request, fetch, limit_size
 from plugins.http.permit import permitted
 from plugins.http.sign_in import Auth, Grant, session_of
 from plugins.masking import mask_text
+
+_PLAIN_PATH = re.compile(r"[\w.:-]*")
 
 
 class Client:
@@ -59,9 +62,14 @@ class Client:
         return [name for name in names if mask_text(sent, frozenset([name])) == sent]
 
     async def _send_sign_in(self, request: Request) -> Answer:
-        """A successful answer is not masked, because the token in it may contain a secret such as the user's name."""
+        """A successful answer is not masked, because the token in it may contain a secret such as the user's name.
+
+        That holds only if the token is taken as it is. An expression could cut a quoted secret into harmless pieces.
+        """
         answer = await self._send(request)
-        return answer if answer.status < 400 else await self._echoes.mask_answer(answer)
+        if answer.status < 400 and self._auth is not None and _PLAIN_PATH.fullmatch(self._auth.take):
+            return answer
+        return await self._echoes.mask_answer(answer)
 
     async def _send(self, request: Request) -> Answer:
         if self._context.http is None:

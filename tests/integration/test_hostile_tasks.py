@@ -1,5 +1,6 @@
 """The author of a task tries to get at a bound secret, or to fill the disk, with a real node and a web server."""
 
+import asyncio
 import base64
 import gzip
 import html
@@ -48,6 +49,7 @@ class Lab:
     url: str = ""
     hosts: list[str] = field(default_factory=list)
     """The Host header of each request."""
+    keys: list[str] = field(default_factory=list)
 
     async def run(self, source: dict[str, Any], **more: Any) -> tuple[Task, list[Any]]:
         """The task when it has ended, and the records in its sink."""
@@ -63,6 +65,7 @@ class Lab:
         self.hosts.append(request.host)
         query = request.query
         key = query.get("key", request.headers.get("X-Key", ""))
+        self.keys.append(key)
         match request.path:
             case "/echo":
                 body = json.dumps({name: change(key) for name, change in ENCODINGS.items()})
@@ -139,6 +142,14 @@ async def test_a_token_that_was_obtained_with_a_bound_secret_is_masked_too(lab: 
     assert record["plain"] == "***"
 
 
+async def test_a_token_cannot_be_cut_out_of_a_quoted_secret(lab: Lab) -> None:
+    auth = {"type": "login", "url": f"{lab.url}/echo", "headers": {"X-Key": KEY}, "take": "reverse(url)"}
+    source = {"plugin": "http", "url": f"{lab.url}/echo", "params": {"key": "{token}"}, "auth": auth}
+    _, (record,) = await lab.run(source)
+    assert record["plain"] == "***"
+    assert [key for key in lab.keys if "7qZ" in key] == []
+
+
 async def test_a_secret_is_no_user_name_just_because_auth_says_so(lab: Lab) -> None:
     source = {"plugin": "http", "url": f"{lab.url}/echo", "params": {"key": KEY}}
     _, (record,) = await lab.run(source | {"auth": {"type": "basic", "user": KEY}})
@@ -187,3 +198,19 @@ async def test_size_options_have_upper_bounds(lab: Lab) -> None:
         with pytest.raises(ProblemError) as refused:
             await lab.run(source)
         assert refused.value.problem.errors[0].pointer.endswith("_bytes")
+
+
+async def test_a_compressed_file_cannot_fill_the_folder_of_a_tenant(lab: Lab) -> None:
+    await lab.client.request("POST", "/v1/tenants/bomb", dict, body=encode({"storage": "1MiB"}))
+    folder = lab.root / "tenants" / "bomb"
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "a.jsonl.gz").write_bytes(gzip.compress((b'{"a":"' + b"x" * 99_991 + b'"}\n') * 100) * 11)
+    source, sink = {"plugin": "jsonl", "path": "a.jsonl.gz"}, {"plugin": "jsonl", "path": "out"}
+    task = await lab.client.submit(
+        {"tenant": "bomb", "source": source, "sink": sink, "limits": {"shards": 1}}
+    )
+    async with asyncio.timeout(60):
+        while "quota" not in str(await lab.client.request("GET", f"/v1/tasks/{task.id}/shards", list)):
+            assert (await lab.client.task(task.id)).state != "succeeded"
+            await asyncio.sleep(0.1)
+    assert sum(file.stat().st_size for file in folder.rglob("*")) < 100_000_000

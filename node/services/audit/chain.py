@@ -140,7 +140,9 @@ class Chain:
                     )
         if max([self.number, *heads]) > number:
             raise Changed(f"the entries after {number} are missing")
-        if number == self.number and last not in (None, self.hash):
+        if number > self.number:
+            raise Changed(f"the entries after {self.number} were not written by this node")
+        if last not in (None, self.hash):
             raise Changed(f"entry {number} was changed")
         _check_stubs(files)
         return count

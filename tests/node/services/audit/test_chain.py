@@ -80,6 +80,14 @@ def test_a_chain_that_was_made_anew_is_found_by_what_others_remember(tmp_path: P
         written(tmp_path / "short", 1, 2).verify(heads)
 
 
+def test_a_longer_log_in_place_of_the_true_one_is_found(tmp_path: Path) -> None:
+    chain = written(tmp_path, 1, 2)
+    files(tmp_path)[0].unlink()
+    written(tmp_path, 3, 4, 5)
+    with pytest.raises(Changed, match="after 2 were not written by this node"):
+        chain.verify({})
+
+
 def test_old_files_go_and_the_rest_can_still_be_verified(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
