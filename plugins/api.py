@@ -19,6 +19,9 @@ also reads the class attributes below. Only `Options` is required.
     steady    bool, default True. False: a second read may produce different batches, for example if they are timed.
               After a crash the shard then continues at the position of its sinks, without reading the last
               commit again
+    counted_positions
+              bool, default False. True: the numbers in positions count bytes, records or pages. `collect erase` then
+              does not take them for the values of a field
     inline    bool, default False. True: shards may run on the node's event loop, so the plugin must be cheap or
               purely asynchronous. False: shards run in worker processes
     budgeted  bool, default False. True: the collector itself awaits `context.budget` before each request.
@@ -574,6 +577,9 @@ class Sink(Protocol):
                       it to report the records that were refused before
         erase(which)  async, without `open`; deletes the stored records that a `plugins.erasure.Erasure` names, and
                       returns their number. Retention and `collect erase` need it
+        find_remains(which)
+                      async, after `erase`; returns the names of the places in which the sink's own state still has one
+                      of the erased values, such as a stored position. `collect erase` shows them
     """
 
     effect: Effect

@@ -44,6 +44,7 @@ class BenchCollector:
 
     modes = frozenset({"full"})
     sharded = False
+    counted_positions = True
     inline = True
     Options = BenchOptions
 

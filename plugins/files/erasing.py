@@ -9,7 +9,8 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from plugins.api import Retryable
-from plugins.files.commits import Chain, Commit, PartFile
+from plugins.erasure import Erasure
+from plugins.files.commits import Chain, Commit, PartFile, chains_of, runs
 from plugins.files.parts import Part
 from plugins.files.store import Store
 
@@ -33,6 +34,19 @@ def erase_in(store: Store, chain: Chain, sift: Sift, *, plan: bool) -> int:
             store.remove([name for part in empty for name in (part.file, part.temp)])
             chain.change(replace(commit, parts=[part for part in commit.parts if part.records]))
     return total
+
+
+def has_remains(store: Store, erasure: Erasure) -> bool:
+    """Tell whether a commit record has one of the values as a position or a cursor. The manifest repeats positions."""
+    store.look()
+    commits = (
+        commit for run in runs(store) for chain in chains_of(store, run.run) for commit in chain.read()
+    )
+    return any(
+        erasure.occurs_in_checkpoint(commit.to, commit.high)
+        for commit in commits
+        if commit.task == erasure.task
+    )
 
 
 def _rewritten(store: Store, chain: Chain, commit: Commit, part: PartFile, name: str, sift: Sift) -> Commit:

@@ -69,7 +69,7 @@ from plugins.files.commits import (
     same,
     with_marker,
 )
-from plugins.files.erasing import erase_in
+from plugins.files.erasing import erase_in, has_remains
 from plugins.files.manifest import Verdict, judge, manifest, order_of
 from plugins.files.partitions import Partitions, check_partition
 from plugins.files.parts import Part, relieve
@@ -181,6 +181,11 @@ class FileSink:
     async def erase(self, erasure: Erasure) -> int:
         with disk_errors(self._where):
             return await asyncio.to_thread(self._erase, erasure)
+
+    async def find_remains(self, erasure: Erasure) -> list[str]:
+        with disk_errors(self._where):
+            remains = await asyncio.to_thread(has_remains, self._store, erasure)
+        return [f"{MANIFEST} and the commit records of {self._where}"] if remains else []
 
     async def shutdown(self) -> None:
         await asyncio.to_thread(self._close)

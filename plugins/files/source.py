@@ -247,6 +247,7 @@ class FileCollector:
     """Everything a file collector needs except the format. Subclasses implement `_reader` and `_cuts`."""
 
     modes = frozenset({"full", "incremental", "range"})
+    counted_positions = True
     Options: type[FileOptions] = FileOptions
     suffixes: tuple[str, ...] = ()
     """The file suffixes that identify this format."""

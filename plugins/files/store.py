@@ -180,10 +180,10 @@ class FolderStore:
     def move(self, name: str, to: str) -> bool:
         while True:
             folder, last = self._at(name)
-            target, new = self._at(to, make=True)
             folder.require_changeable(last)
-            target.require_changeable(new)
             try:
+                target, new = self._at(to, make=True)
+                target.require_changeable(new)
                 os.rename(last, new, src_dir_fd=folder.descriptor, dst_dir_fd=target.descriptor)
             except FileNotFoundError:
                 if not self.has(name):
@@ -198,10 +198,14 @@ class FolderStore:
                 folder, last = self._at(name)
                 os.unlink(last, dir_fd=folder.descriptor)
             above = name.rpartition("/")[0]
-            if above:
-                with contextlib.suppress(OSError):  # it is not empty
+            with contextlib.suppress(OSError):  # it is not empty
+                while above:
                     outer, inner = self._at(above)
                     os.rmdir(inner, dir_fd=outer.descriptor)
+                    # The name of an outer partition is a value too, which may have been erased.
+                    above = (
+                        above.rpartition("/")[0] if "=" in inner and not above.startswith("_commits/") else ""
+                    )
 
     def remove_folder(self, folder: str) -> None:
         for name in self.folders(folder):

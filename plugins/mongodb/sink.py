@@ -137,6 +137,17 @@ class MongoSink:
                 return await target.count_documents(wanted)
             return (await target.delete_many(wanted)).deleted_count
 
+    async def find_remains(self, erasure: Erasure) -> list[str]:
+        with explained(self._options):
+            target = await self._mongo.collection()
+            async for shard in target.database[POSITIONS].find(
+                {"task": erasure.task, "collection": target.name}
+            ):
+                stored = (msgspec.json.decode(shard.get(name) or "null") for name in ("position", "high"))
+                if erasure.occurs_in_checkpoint(*stored):
+                    return [f"the collection {POSITIONS}"]
+        return []
+
     async def shutdown(self) -> None:
         self._steps.take()
         await self._mongo.close()

@@ -136,6 +136,16 @@ class RedisSink:
                         await redis.delete(key)
         return len(found)
 
+    async def find_remains(self, erasure: Erasure) -> list[str]:
+        pattern = f"_collect:{erasure.task}:*"
+        with explained(self._options):
+            redis: Any = await self._connection.redis()
+            async for key in redis.scan_iter(pattern, count=1000, _type="hash"):
+                stored = await redis.hmget(key, "position", "high")
+                if erasure.occurs_in_checkpoint(*(msgspec.json.decode(text or b"null") for text in stored)):
+                    return [f"the Redis keys {pattern}"]
+        return []
+
     async def shutdown(self) -> None:
         self._steps.take()
         await self._connection.close()

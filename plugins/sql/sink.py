@@ -14,6 +14,8 @@ import random
 from collections.abc import Sequence
 from typing import Annotated, Any
 
+import msgspec
+
 from plugins.api import (
     Batch,
     CollectError,
@@ -35,7 +37,7 @@ from plugins.sql.database import KIND, KINDS, Database
 from plugins.sql.erasing import erase
 from plugins.sql.ownership import Ownership
 from plugins.sql.publish import Publisher
-from plugins.sql.state import HELD, SHOWN, State, Stored, encoded
+from plugins.sql.state import HELD, POSITIONS, SHOWN, State, Stored, encoded
 from plugins.sql.writer import Gone, Pending, Refusal, Writer
 
 STREAM = "{stream}"
@@ -204,6 +206,12 @@ class SqlSink:
 
     async def erase(self, erasure: Erasure) -> int:
         return await erase(await self._connected(erasure.task), self._state, self._fitter, erasure)
+
+    async def find_remains(self, erasure: Erasure) -> list[str]:
+        await self._connected(erasure.task)
+        rows = await self._state.rows(POSITIONS, "position, high")
+        stored = ([msgspec.json.decode(text or "null") for text in row] for row in rows)
+        return [f"the table {POSITIONS}"] if any(erasure.occurs_in_checkpoint(*row) for row in stored) else []
 
     async def shutdown(self) -> None:
         self._clear()

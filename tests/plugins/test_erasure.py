@@ -57,6 +57,14 @@ class Stored:
         finally:
             await sink.shutdown()
 
+    async def find_remains(self, value: str) -> Any:
+        sink = self._kind()
+        await sink.initialize(self._context)
+        try:
+            return await sink.find_remains(Erasure(task="t", field="id", values=(value,)))
+        finally:
+            await sink.shutdown()
+
     async def check(self, read: Callable[[], Any], **mode: Any) -> None:
         await self.fill(**mode)
         assert await self.erase("id", "no number", "05") == await self.erase("absent", "5") == 0
@@ -66,6 +74,7 @@ class Stored:
         assert sorted(row["who"] for row in read()) == ["Zoe", 'two\n"lines"']
         assert await self.erase("id", "1", "2") == 2
         assert list(read()) == []
+        assert [len(await self.find_remains(value)) for value in ("1", "2")] == [1, 0], "the position is 1"
 
 
 READERS: dict[Any, Callable[[bytes], Any]] = {
@@ -82,6 +91,7 @@ async def test_files(kind: Any, tmp_path: Path) -> None:
 
     await Stored(kind, tmp_path, path=f"one.{kind.format}").check(rows("one.*"))
     await Stored(kind, tmp_path, path="out", partition=["who"]).check(rows("out/who=*/*"))
+    await Stored(kind, tmp_path, path="deep", partition=["who", "id"]).check(rows("deep/who=*/*/*"))
     assert "zoë".encode() not in _everything(tmp_path)
 
 

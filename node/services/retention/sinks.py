@@ -15,6 +15,7 @@ from node.execution.plugins import JobPlugins
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import Host
+from node.services.retention.remains import describe_remains
 from plugins.api import CollectError, Permanent
 from plugins.erasure import Erasure
 from sharding.ownership import NO_TOKEN
@@ -60,25 +61,31 @@ class SinkErasures:
             plugins = self._host.plugins_of(job)
         except CollectError as error:
             return 0, str(error)
-        count, problem = 0, None
+        count, problems = 0, []
         for index, table in enumerate(plugins.spec.sink):
             try:
                 # If two erasures rewrote one file at once, the later would restore what the earlier erased.
                 async with (
                     nullcontext() if erasure.plan else locks.hold(f"erase-{erasure.task}", wait=LOCK_WAIT)
                 ):
-                    count += await _erase(plugins, index, erasure)
+                    erased, remains = await _erase(plugins, index, erasure)
+                count += erased
+                problems += [describe_remains(remains)] if remains else []
             except Exception as error:  # noqa: BLE001 -- a plugin may raise anything
-                problem = failure(error, f"sink {table['plugin']}", plugins.secret_values).message
-        return count, problem
+                problems.append(failure(error, f"sink {table['plugin']}", plugins.secret_values).message)
+        return count, "; ".join(problems) or None
 
 
-async def _erase(plugins: JobPlugins, index: int, erasure: Erasure) -> int:
+async def _erase(plugins: JobPlugins, index: int, erasure: Erasure) -> tuple[int, list[str]]:
+    """The number of records, and the places in which the sink's own state still has one of the values."""
     sink = await plugins.sink(index)
     try:
         if not hasattr(sink, "erase"):
             raise Permanent("it cannot delete records; delete them where it has sent them", code="plugin")
-        return int(await sink.erase(erasure))
+        count = int(await sink.erase(erasure))
+        return count, await sink.find_remains(erasure) if erasure.values and hasattr(
+            sink, "find_remains"
+        ) else []
     finally:
         await sink.shutdown()
 

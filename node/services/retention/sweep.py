@@ -22,6 +22,7 @@ from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer, Routes
 from node.schema import Deletion
 from node.service import Host
+from node.services.retention.remains import describe_remains, find_remains
 from node.services.retention.rules import RULES, Rule, rule_of
 from node.services.retention.sinks import SinkErasures, long_call
 from plugins.digits import text_of
@@ -31,6 +32,8 @@ from sharding.slots import slot_in
 from state import pieces
 from state.facts import Letter
 from state.storage.archive import Rotten
+
+MAX_PROBLEM_LENGTH = 1000
 
 log = get_logger(__name__)
 
@@ -172,9 +175,15 @@ class Sweeps:
         )  # fmt: skip
         if erasure.field or rule.dead_letters:
             for reader in self._readers(first, order, plain=bool(erasure.field)):
+                source = self._host.registry.find("collector", reader.effective.spec.source["plugin"])
+                erasure = msgspec.structs.replace(
+                    erasure, counted_positions=getattr(source, "counted_positions", False)
+                )
                 await self._letters(reader, erasure, _since(rule.dead_letters), done)
                 if erasure.field and any(sink["plugin"] != "discard" for sink in reader.effective.spec.sink):
                     await self._records(reader, erasure, done)
+                if erasure.values and (places := find_remains(reader.facts, erasure)):
+                    _add_problem(done, describe_remains(places))
         for reader in self._readers(first, order, plain=False) if rule.runs else ():
             if len(reader.facts.runs) > 1:
                 await self._runs(reader.id, _since(rule.runs), done)
@@ -203,11 +212,12 @@ class Sweeps:
                 reader.work, msgspec.structs.replace(erasure, task=str(reader.id))
             )
             if erasure.values and (running or reader.facts.runs.keys() - runs):
-                problem = (
-                    problem
-                    or "a run is under way; repeat the command when the task is paused or the run has ended"
+                _add_problem(
+                    done,
+                    "a run is under way; repeat the command when the task is paused or the run has ended",
                 )
-            done.records, done.problem = done.records + count, done.problem or problem
+            done.records += count
+            _add_problem(done, problem)
 
     async def _letters(self, reader: TaskReader, erasure: Erasure, since_ms: int, done: Deletion) -> None:
         """Erase matching dead letters, including those that were replayed and are no longer listed."""
@@ -245,6 +255,13 @@ class Sweeps:
     async def _write(self, slot: int, *facts: user_facts.FactOf) -> None:
         if not await self._host.driver.write(slot, facts):
             raise refuse(507, "disk", "the node could not write its log")
+
+
+def _add_problem(done: Deletion, problem: str | None) -> None:
+    """The tasks of a bulk submit share one result, which shows the first few different problems."""
+    known = done.problem or ""
+    if problem and problem not in known and len(known) < MAX_PROBLEM_LENGTH:
+        done.problem = f"{known}; {problem}" if known else problem
 
 
 def _since(kept: float | None) -> int:

@@ -59,6 +59,36 @@ def test_a_person_is_erased(collect: Terminal) -> None:
     assert counts(collect.json("erase who ann joanna --task people --plan --context far")) == [(0, 0, 1)]
 
 
+@pytest.mark.parametrize(
+    ("kind", "keys"), [("TEXT", ["al@example.com", "zoë@example.com"]), ("INTEGER", ["7", "17"])], ids=str
+)
+@pytest.mark.parametrize(("plugin", "place"), [("jsonl", "_manifest.json"), ("sqlite", "_collect_positions")])
+def test_an_erasure_says_where_a_key_stays(
+    collect: Terminal, kind: str, keys: list[str], *, plugin: str, place: str
+) -> None:
+    name = f"keys-{kind}-{plugin}".lower()
+    with closing(sqlite3.connect(collect.root / f"{name}.db")) as db, db:
+        db.execute(f"CREATE TABLE t (who {kind} PRIMARY KEY)")
+        db.executemany("INSERT INTO t VALUES (?)", [(key,) for key in keys])
+    source = {"plugin": "sql", "path": f"{name}.db", "table": "t"}
+    sink = {"plugin": plugin, "path": name} | ({"table": "t"} if plugin == "sqlite" else {})
+    Path("task.json").write_text(json.dumps({"name": name, "source": source, "sink": sink}))
+    collect("submit task.json --wait")
+    assert "stays" not in collect(f"erase who {keys[0]} --task {name} --yes")
+    for _ in range(2):
+        output = collect(f"erase who {keys[1]} --task {name} --yes -o json", PARTLY)
+        assert place in output
+        assert "shard bounds" in output
+
+
+def test_an_erasure_says_that_a_cursor_stays(collect: Terminal) -> None:
+    spec = task(collect.root, "cursors") | {"mode": "incremental", "incremental": {"field": "n"}}
+    Path("task.json").write_text(json.dumps(spec))
+    collect("submit task.json --wait", PARTLY)
+    collect("erase who ann --task cursors --yes")
+    assert "the cursor" in collect("erase n 2 --task cursors --yes -o json", PARTLY)
+
+
 def test_an_id_names_one_of_the_tasks_that_arrived_together(collect: Terminal, lab: RunningNode) -> None:
     async def submit() -> list[str]:
         specs = (task(collect.root, name) | {"name": None, "tenant": "pair"} for name in ("left", "right"))
@@ -204,5 +234,5 @@ def test_a_task_moves_and_returns_without_its_old_runs(collect: Terminal) -> Non
     run(4, "lab")
     assert len(collect.json("show aged --runs")) == 2
     assert "2 succeeded; 2 records written" in collect("show aged")
-    collect("erase n 0 --task aged --yes")
+    assert "commit records" in collect("erase n 0 --task aged --yes", PARTLY), "it was the first cursor"
     assert collect.published("aged") == [1, 2, 3]
