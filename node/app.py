@@ -125,6 +125,7 @@ class App:
 
         secrets, storage = _open_data(config, salvage=self._salvage)
         self.core = _new_core(config, keys.id, boot, registry, storage, founded=start.founded)
+        self.core.table.mesh_id = start.cluster.mesh_id
         self.events = EventStream()
         self.driver = CoreDriver(
             self.core, storage, _pace(config), send=self._send, on_notice=self._on_notice

@@ -202,6 +202,14 @@ class Expect(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         ),
     ] = None
     anomalies: Annotated[bool, about("`false`: do not compare a run with earlier runs.", False)] = True
+    consumed: Annotated[
+        bool,
+        about(
+            "`true`: another program moves or deletes the published records, so the task does not stop if they are "
+            "missing from its sink.",
+            True,
+        ),
+    ] = False
 
 
 class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -75,6 +75,9 @@ SecretHosts = Mapping[str, Sequence[str] | None]
 MAX_DOWNLOAD = 10 << 30
 """Bytes. The default of `[network] max_download`."""
 
+MAX_VERIFIED_ROWS = 100_000
+"""Rows of a table or collection that `VerifiableSink.verify_published` counts at most. That takes about 10 ms."""
+
 MODES = frozenset({"full", "incremental", "range"})
 
 
@@ -287,6 +290,7 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
     `mode`: upsert, append or replace. `fields`: the desired columns in order; empty: take them from the records.
     `resume`: the position that the shard has last reported. A sink that cannot store positions returns it from `open`.
     `replaces`: when the run is published, it will replace the earlier runs.
+    `consumed`: another program removes records once they are visible, so their absence is not a loss.
     """
 
     task: str
@@ -300,6 +304,7 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
     fields: Sequence[str] = ()
     resume: Position = None
     replaces: bool = False
+    consumed: bool = False
 
 
 class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -316,6 +321,19 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     complete: bool = True
     replaces: bool = False
     token: Token = (0, "", 0)
+
+
+class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):
+    """What a sink remembers of a task.
+
+    `identity`: the text of the last `write_identity`. `generation`, `run`: the newest published run; `run` is "" if
+    there is none. `lists_old_runs` False: runs from before the sink became a `VerifiableSink` have left no trace.
+    """
+
+    identity: str = ""
+    generation: int = 0
+    run: str = ""
+    lists_old_runs: bool = True
 
 
 class Roots(Protocol):
@@ -580,6 +598,8 @@ class Sink(Protocol):
         find_remains(which)
                       async, after `erase`; returns the names of the places in which the sink's own state still has one
                       of the erased values, such as a stored position. `collect erase` shows them
+
+    A sink that stores positions should also have the methods of `VerifiableSink`.
     """
 
     effect: Effect
@@ -608,6 +628,39 @@ class Sink(Protocol):
 
     async def shutdown(self) -> None:
         """Release all resources and discard what was written but not committed."""
+        ...
+
+
+class VerifiableSink(Protocol):
+    """Optional methods of a sink, all or none. With them the node notices a sink that has lost records, that is ahead
+    of the mesh, or that belongs to another task with the same name. The sink only reports; the node decides.
+
+    They are called without `open`, before a run begins and before it is published. The same instance may then be
+    opened, or asked to publish. Keep all this state next to the records, so that a restore takes both back in time.
+    """
+
+    async def read_history(self, task: str) -> SinkHistory: ...
+
+    async def write_identity(self, task: str, identity: str) -> None:
+        """Store a short text that identifies the task, in place of the previous one."""
+        ...
+
+    async def verify_published(self, task: str, *, accept: bool) -> str:
+        """Describe published records that are gone, such as "table 'orders' does not exist"; "" if there are none.
+
+        It must be cheap, however large the result is. Records that the sink itself deleted or erased are not missing.
+        `accept`: take the present content as complete from now on, and return "".
+        """
+        ...
+
+    async def verify_shards(
+        self, context: SinkContext, shards: Sequence[str], *, discard: bool
+    ) -> Mapping[str, Position]:
+        """Return the committed positions of these shards of `context.run`.
+
+        Leave out a shard that is damaged, which means that records are gone that it committed and that wait to be
+        published. `discard`: also remove the rest of a damaged shard, so that `open` returns None for it.
+        """
         ...
 
 

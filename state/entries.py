@@ -81,6 +81,7 @@ class Batch:
     """Tasks that were submitted together. `parts`: where their specs are stored, by first index."""
 
     __slots__ = (
+        "also_created_ms",
         "content",
         "count",
         "created_ms",
@@ -109,6 +110,8 @@ class Batch:
         self.roots = part.roots
         self.count = part.count
         self.created_ms = part.created_ms
+        self.also_created_ms: tuple[int, ...] = ()
+        """When other nodes accepted a submit of this batch, before they had heard of the first."""
         self.present = BitMap()
         self.done = BitMap()
         self.outcomes: list[Outcome] = []
@@ -132,10 +135,11 @@ class Batch:
             self._meet(self.content, self.created_ms, self.origin)
             self._meet(part.content, part.created_ms, part.origin)
         place = Place(part.created_ms, part.origin, key, segment)
-        first = min(self.parts.values(), default=None)
+        first, times = min(self.parts.values(), default=None), {self.created_ms, part.created_ms}
         if first is None or place[:3] < first[:3]:
             self.created_ms, self.origin, self.key = part.created_ms, part.origin, part.key
             self.roots, self.content = part.roots, part.content
+        self.also_created_ms = tuple(sorted(times.union(self.also_created_ms) - {self.created_ms}))
         self.segment = min(self.segment, segment)
         self.count = max(self.count, part.count)
         self.present.update(range(part.start, part.start + len(part.specs)))

@@ -181,6 +181,8 @@ class RunFact(Fact, frozen=True, array_like=True):
     cursor: the new cursor; set when the run succeeded.
     ranges: ranges that the run was to collect, in range mode.
     published: the finished shards are part of the published result.
+    checked: the steward had the sinks checked against the earlier runs, which version 1.0.0 did not.
+    sink_generation: set if that check stopped the run: the newest generation in the sink.
     """
 
     token: Token
@@ -199,6 +201,8 @@ class RunFact(Fact, frozen=True, array_like=True):
     since: Any = None
     published: bool = False
     streams: dict[str, StreamProfile] = {}
+    checked: bool = False
+    sink_generation: Number | None = None
 
 
 class PlannedShard(Fact, frozen=True, array_like=True):
@@ -293,7 +297,10 @@ class Cleared(Fact, frozen=True, array_like=True):
 
 
 class Collected(Fact, frozen=True, array_like=True):
-    """The state that the runs of one revision pass on to later runs. run: the last of them."""
+    """The state that the runs of one revision pass on to later runs. run: the last of them.
+
+    published: the last of them that was published, by the id under which the sinks know it.
+    """
 
     run: str
     generation: Number
@@ -302,6 +309,7 @@ class Collected(Fact, frozen=True, array_like=True):
     notes: dict[str, Any] = {}
     fields: Fields = {}
     covered: list[tuple[Any, Any]] = []
+    published: str = ""
 
 
 class Sample(Fact, frozen=True, array_like=True):

@@ -282,8 +282,9 @@ def collected(task: TaskFacts, generation: int, revision: int = 0) -> list[Colle
     for name, run in task.runs.items():
         if (fact := run_fact(run.facts)) is not None:
             plan, new = (plan_of(run), fact.totals.fields) if fact.published else (None, {})
+            noted, published = plan.notes if plan else {}, (fact.origin or name) if fact.published else ""
             found.append(
-                Collected(name, fact.generation, fact.revision, fact.cursor, plan.notes if plan else {}, new)
+                Collected(name, fact.generation, fact.revision, fact.cursor, noted, new, [], published)
             )
     found = [one for one in found if one.generation == generation and one.revision >= revision]
     return sorted(found, key=attrgetter("run"))

@@ -161,6 +161,15 @@ class PatchBody(Section):
     retry: Retry | None = None
 
 
+class RunBody(Section):
+    """What to do if a sink and the mesh disagree about earlier runs. `full_refresh`: collect everything again, and
+    replace the records in the sinks. `accept_sink`: continue with the sinks as they are.
+    """
+
+    full_refresh: bool = False
+    accept_sink: bool = False
+
+
 class RetryBody(Section):
     """How to retry. `letters`: dead letters to replay, edited or not. `codes`, `ids`: select among the listed dead
     letters. `dead_letters`: replay all of them. With none of these, the failed part of the last run is retried.

@@ -109,7 +109,12 @@ def cancel(
 
 
 def run(
-    *ids: Ids, selection: Selection = NOTHING, output: Output = "table", endpoint: Endpoint = DEFAULT
+    *ids: Ids,
+    full_refresh: Flag = False,
+    accept_sink: Flag = False,
+    selection: Selection = NOTHING,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT,
 ) -> int:
     """Start a run now. The schedule of a task stays as it is.
 
@@ -117,8 +122,18 @@ def run(
 
         collect run weather
         collect run --name 'feed-*'
+
+    Args:
+        full_refresh: Forget the cursor and the collected ranges, collect everything again, and replace the records in
+            the sinks. This also takes over a sink from an earlier task with the same name.
+        accept_sink: Continue although a sink has lost earlier runs, or has runs that this mesh does not know. Lost
+            records stay missing, and a sink without a key may get records twice.
     """
-    return _act(ids, selection, Request("run", {}, selection.tenant, output, endpoint))
+    if full_refresh and accept_sink:
+        raise Failure("use --full-refresh or --accept-sink, but not both", USAGE)
+    options = {"full_refresh": full_refresh, "accept_sink": accept_sink}
+    given = {name: True for name, chosen in options.items() if chosen}
+    return _act(ids, selection, Request("run", given, selection.tenant, output, endpoint))
 
 
 def retry(

@@ -184,6 +184,7 @@ class Client(Connection):
     ) -> Task:
         """Pause, resume, retry, cancel or delete a task.
 
+        Arguments of run: full_refresh or accept_sink.
         Arguments of retry: strategy, attempts, delay, max_delay, and letters, codes, ids or dead_letters.
         `if_match`: the revision that you expect; the request is refused (412) if the task has changed.
         """

@@ -18,6 +18,7 @@ delivery never depends on them.
     pipeline         runs one shard: source -> transforms -> sinks -> commit
     transforms       sends batches through the transforms of a shard
     sinks            writes to the sinks of a shard and tracks the position of each
+    sink_check       checks that a sink and the mesh agree about the earlier runs and the finished shards
     progress         counts records and reports the progress of a shard
     dead_letters     collects rejected records and fails a shard that has too many; replays them
     plugins          creates and initializes the plugins that a task names

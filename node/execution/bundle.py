@@ -21,6 +21,7 @@ from node.execution.job import failed
 from node.execution.loop import Control, StopReason
 from node.execution.pipeline import finish
 from node.execution.plugins import JobPlugins, PluginHost
+from node.execution.sink_check import SinkConflict, is_verifiable, verify_sink
 from node.spec.shape import Shape
 from plugins.api import Batch, PositionMoved, RecordError, RecordsRefused, Sink
 
@@ -67,6 +68,7 @@ class BundleRun:
         self._collector = host.registry.collector(plugins.source)
         self._shape = Shape(bundle.first.spec, self._collector)
         self._sink, self._sink_setup = plugins.sink_setup(0)
+        self._verifiable = is_verifiable(self._sink)
         self._source_setup = plugins.source_setup()[1]
         self._to_open = plugins.sink_context(0)
         self._to_collect = plugins.collect_context(None)
@@ -138,6 +140,8 @@ class BundleRun:
         sink: Sink = self._sink()
         await sink.initialize(self._sink_setup)
         try:
+            if self._verifiable:
+                await verify_sink(self.plugins, 0, sink, task=task)
             if await sink.open(replace(self._to_open, task=task, stream=stream)) is not None:
                 return False
             batch = await self._read(task, options)
@@ -148,7 +152,7 @@ class BundleRun:
                 self.control.shielded = True
                 await sink.commit(None, batch.end)
                 self._committed = batch
-        except (RecordError, RecordsRefused, PositionMoved):
+        except (RecordError, RecordsRefused, PositionMoved, SinkConflict):
             return False
         finally:
             self.control.shielded = True

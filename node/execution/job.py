@@ -11,17 +11,18 @@ import errno
 import re
 import traceback
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
-from node.core.protocol.jobs import FixedPlan, Job, Report, missing_cursor, unusable
+from node.core.protocol.jobs import FixedPlan, Job, Report, missing_cursor, position_digest, unusable
 from node.execution.loop import Control, StopReason
 from node.execution.pipeline import Pipeline
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.progress import Progress
 from node.execution.secrets import clean, scrub
+from node.execution.sink_check import ShardsLost, SinkConflict, require_shards, verify_sink
 from node.execution.trial import short_sample
 from plugins.api import (
     CollectError,
@@ -31,6 +32,7 @@ from plugins.api import (
     RecordError,
     Retryable,
     ShardPlan,
+    Sink,
 )
 
 LONGEST_MESSAGE = 1000
@@ -135,7 +137,8 @@ class JobRun:
             case "solo":
                 return await self._shard(publish=True)
             case "publish":
-                await self._publish(self.job.shards, self.job.records)
+                reported = dict(zip(self.job.shards, self.job.positions, strict=False))
+                await self._publish(self.job.shards, self.job.records, reported)
                 return {"state": "done"}
             case "warm":
                 await self.control.wait(self._warm)
@@ -172,10 +175,12 @@ class JobRun:
         if plans is None:
             return self._ended()
         _check(plans)
-        plan = await self._agreed(FixedPlan(tuple(plans), self.job.since, getattr(collector, "notes", {})))
+        plan = FixedPlan(tuple(plans), self.job.since, getattr(collector, "notes", {}))
+        async with contextlib.AsyncExitStack() as stack:
+            plan = await self._agreed(plan, await self._check_sinks(stack, {}))
         return {"state": "planned", "plans": plan.shards, "since": plan.since, "notes": plan.notes}
 
-    async def _agreed(self, plan: FixedPlan) -> FixedPlan:
+    async def _agreed(self, plan: FixedPlan, sinks: Sequence[Sink]) -> FixedPlan:
         """The plan of this run. The first plan stored in the sink wins.
 
         On both sides of a network partition a steward may plan the same run. The source, or the number of nodes, may
@@ -183,21 +188,17 @@ class JobRun:
         the plan is stored in the sink as the position of a shard named "plan", which only one side can move from
         null.
         """
-        for index, chosen in enumerate(self.plugins.spec.sink):
-            self._step = f"sink {chosen['plugin']}"
-            sink = await self.plugins.sink(index)
-            try:
-                if sink.effect is not Effect.EXACTLY_ONCE:
-                    continue
-                known = await sink.open(self.plugins.sink_context(index, shard="plan"))
-                if known is None:
-                    try:
-                        await sink.commit(None, msgspec.to_builtins(plan))
-                    except PositionMoved as moved:
-                        known = moved.position
-                return plan if known is None else msgspec.convert(known, FixedPlan)
-            finally:
-                await sink.shutdown()
+        for index, sink in enumerate(sinks):
+            if sink.effect is not Effect.EXACTLY_ONCE:
+                continue
+            self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
+            known = await sink.open(self.plugins.sink_context(index, shard="plan"))
+            if known is None:
+                try:
+                    await sink.commit(None, msgspec.to_builtins(plan))
+                except PositionMoved as moved:
+                    known = moved.position
+            return plan if known is None else msgspec.convert(known, FixedPlan)
         return plan
 
     async def _shard(self, *, publish: bool) -> dict[str, Any]:
@@ -215,21 +216,30 @@ class JobRun:
             if self.control.stop_reason is StopReason.STOP:
                 return self._ended()
             self.control.shielded = True  # do not stop half-way through publishing
-            await self._publish(("0",), pipeline.progress.records)
+            await self._publish(("0",), progress.records, {"0": position_digest(progress.position)})
         return {"state": "done"}
 
     def _unusable(self, progress: Progress) -> str:
         counts = progress.counts
         return unusable(counts.read, progress.records, counts.drops, least=self.job.least)
 
-    async def _publish(self, shards: Sequence[str], records: int) -> None:
+    async def _publish(self, shards: Sequence[str], records: int, reported: Mapping[str, int]) -> None:
+        """Check all sinks before any of them publishes. `reported`: shard -> the digest of its last position."""
+        async with contextlib.AsyncExitStack() as stack:
+            for index, sink in enumerate(await self._check_sinks(stack, reported)):
+                self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
+                await sink.publish(self.plugins.summary(index, shards, records))
+
+    async def _check_sinks(self, stack: contextlib.AsyncExitStack, reported: Mapping[str, int]) -> list[Sink]:
+        """Create the sinks and compare them with what the mesh knows. `stack` shuts them down."""
+        sinks = []
         for index, chosen in enumerate(self.plugins.spec.sink):
             self._step = f"sink {chosen['plugin']}"
-            sink = await self.plugins.sink(index)
-            try:
-                await sink.publish(self.plugins.summary(index, shards, records))
-            finally:
-                await sink.shutdown()
+            sinks.append(sink := await self.plugins.sink(index))
+            stack.push_async_callback(sink.shutdown)
+            await verify_sink(self.plugins, index, sink)
+            await require_shards(self.plugins, index, sink, reported)
+        return sinks
 
     def _ended(self) -> dict[str, Any]:
         """The last report of a job that was asked to stop early."""
@@ -275,6 +285,8 @@ def failed(error: BaseException, step: str, plugins: JobPlugins, host: PluginHos
         "retryable": fault.retryable,
         "after": fault.after,
         "patience": fault.patience,
+        "lost_shards": tuple(error.shards) if isinstance(error, ShardsLost) else (),
+        "sink_generation": error.generation if isinstance(error, SinkConflict) else None,
     }
 
 

@@ -28,6 +28,7 @@ from node.execution.dead_letters import DeadLetters
 from node.execution.loop import Control, StopReason
 from node.execution.plugins import Cadence, JobPlugins, PluginHost
 from node.execution.progress import Progress
+from node.execution.sink_check import explain_lost_commits
 from node.execution.sinks import ShardSinks, same
 from node.execution.transforms import ShardTransforms
 from plugins.api import (
@@ -133,7 +134,11 @@ class Pipeline:
         self._step, self._first = "", True
         await self._sinks.open()
         self._lap("sinks")
+        committed = max(self._plugins.job.records, self.progress.records)
         self.progress.opened(self._sinks.held, self._sinks.high)
+        went_back = self._sinks.held is not None and self._sinks.held < committed
+        if went_back and not self._plugins.replays and not same(self._sinks.least, self.progress.position):
+            raise explain_lost_commits(self._plugins)
         if self._plugins.job.key.kind == "shard":  # not solo jobs: they may be tiny and many
             self.progress.report(self._now())
         await self._transforms.open()

@@ -279,6 +279,7 @@ class JobPlugins:
             mode=chosen.get("mode") or "append",
             resume=job.resume,
             replaces=self._replaces(index),
+            consumed=self.spec.expect.consumed,
         )
 
     def batch_limits(self) -> tuple[int, int]:
@@ -331,7 +332,7 @@ class JobPlugins:
             metrics=host.metrics(plugin),
             clock=host.clock,
             log=functools.partial(self._log, plugin),
-            alert=self._alert,
+            alert=self.alert,
             http=host.http,
             network=host.network,
             locks=None if host.locks is None else TaskLocks(host.locks, self.job.tenant, self._holder),
@@ -356,7 +357,7 @@ class JobPlugins:
         limit: int = getattr(self._host.network, "max_download", MAX_DOWNLOAD)
         return limit if self.byte_quota is None else min(limit, self.byte_quota)
 
-    async def _alert(self, text: str, *, critical: bool = False) -> None:
+    async def alert(self, text: str, *, critical: bool = False) -> None:
         if self._host.ask is not None:
             task = {"tenant": self.job.tenant, "task": self.key.task, "name": self.spec.name}
             masked = clean(scrub(text, self.secret_values))

@@ -23,6 +23,7 @@
     commits      the commit chain of each shard
     erasing      takes records out of parts
     manifest     decides which runs are the published result
+    verify       reports which runs and parts a folder still has
     store        where sinks write: a folder below a root
     address      what a path names: files below a root, a bucket, a URL
     bucket       finds and reads the files of an S3 bucket

@@ -172,7 +172,7 @@ class BucketStore:
         self.remove(self._list(folder))
 
     def close(self) -> None:
-        """Nothing is open."""
+        self._listing = None
 
     def _put(self, name: str, data: bytes, *, new: bool = False) -> None:
         import obstore

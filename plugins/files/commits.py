@@ -120,6 +120,10 @@ class Chain:
         if not self._store.has(opened):
             self._store.create(opened, msgspec.json.encode(Opened(run=run, generation=generation)))
 
+    def exists(self) -> bool:
+        """Tell whether the chain has its first record."""
+        return self._store.has(self._record(None))
+
     def read(self) -> list[Commit]:
         """The records in order. The seal, if there is one, is last."""
         commits: list[Commit] = []
@@ -182,15 +186,17 @@ def mark_published(store: Store, marker: Marker) -> None:
 
 def markers(store: Store) -> list[Marker]:
     """The published runs, one combined marker for each."""
-    found = []
     store.look()
     store.load(f"{COMMITS}/{run}" for run in store.folders(COMMITS))
-    for run in store.folders(COMMITS):
-        names = [name for name in store.files(f"{COMMITS}/{run}") if name.startswith(PUBLISHED)]
-        parts = [_load(store, f"{COMMITS}/{run}/{name}", Marker) for name in names]
-        if marks := [mark for mark in parts if mark is not None]:
-            found.append(_sum_of(marks))
-    return found
+    return [marker for run in store.folders(COMMITS) if (marker := read_marker(store, run))]
+
+
+def read_marker(store: Store, folder: str) -> Marker | None:
+    """Read the combined marker of the run in this folder of `COMMITS`. None: the run is not published."""
+    names = [name for name in store.files(f"{COMMITS}/{folder}") if name.startswith(PUBLISHED)]
+    parts = [_load(store, f"{COMMITS}/{folder}/{name}", Marker) for name in names]
+    marks = [mark for mark in parts if mark is not None]
+    return _sum_of(marks) if marks else None
 
 
 def with_marker(done: list[Marker], marker: Marker) -> list[Marker]:

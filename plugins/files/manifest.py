@@ -63,7 +63,7 @@ def manifest(task: str, verdict: Verdict, chains: list[list[Commit]]) -> bytes:
     """The content of `_manifest.json`."""
     rank = {run: index for index, run in enumerate(verdict.published)}
     listed = sorted(
-        (commits for commits in chains if commits[0].run in rank),
+        (commits for commits in chains if commits and commits[0].run in rank),
         key=lambda commits: (rank[commits[0].run], commits[0].shard),
     )
     parts = [

@@ -47,6 +47,7 @@ from plugins.api import (
     Retryable,
     RunSummary,
     SinkContext,
+    SinkHistory,
 )
 from plugins.erasure import Erasure
 from plugins.files.address import check_address, hosts_of, is_url, store_of
@@ -74,6 +75,7 @@ from plugins.files.manifest import Verdict, judge, manifest, order_of
 from plugins.files.partitions import Partitions, check_partition
 from plugins.files.parts import Part, relieve
 from plugins.files.store import NewFile, disk_errors
+from plugins.files.verify import find_last_run, list_superseded_parts, verify_published, verify_shards
 from plugins.options import about
 
 SUFFIXES = {
@@ -116,8 +118,11 @@ class FileSinkOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class Owner(msgspec.Struct, kw_only=True):
+    """The task that owns the folder. `identity`: tells it from other tasks with the same id."""
+
     version: int = 1
     task: str
+    identity: str = ""
 
 
 class FileSink:
@@ -177,6 +182,25 @@ class FileSink:
 
     async def publish(self, run: RunSummary) -> None:
         await asyncio.to_thread(self._publish, run)
+
+    async def read_history(self, task: str) -> SinkHistory:
+        with disk_errors(self._where):
+            return await asyncio.to_thread(self._read_history, task)
+
+    async def write_identity(self, task: str, identity: str) -> None:
+        with disk_errors(self._where):
+            await asyncio.to_thread(self._claim, task, identity)
+
+    async def verify_published(self, task: str, *, accept: bool) -> str:  # noqa: ARG002 -- one task per folder
+        with disk_errors(self._where):
+            content = await asyncio.to_thread(self._store.read, MANIFEST)
+            return await asyncio.to_thread(verify_published, self._store, content, accept=accept)
+
+    async def verify_shards(
+        self, context: SinkContext, shards: Sequence[str], *, discard: bool
+    ) -> Mapping[str, Position]:
+        with disk_errors(self._where):
+            return await asyncio.to_thread(self._verify_shards, context, shards, discard=discard)
 
     async def erase(self, erasure: Erasure) -> int:
         with disk_errors(self._where):
@@ -267,7 +291,8 @@ class FileSink:
         self._position = end_of(commits)
         return self._position
 
-    def _claim(self, task: str) -> None:
+    def _claim(self, task: str, identity: str = "") -> None:
+        owned = msgspec.json.encode(Owner(task=task, identity=identity))
         self._store.make_folder("")
         if self._store.read(OWNER) is None:
             if self._file and self._beside.has(self._file):
@@ -275,25 +300,42 @@ class FileSink:
                     f"{self._where!r} exists and was not written by this task; move it away or choose another path",
                     code="file-taken",
                 )
-            if self._store.create(OWNER, msgspec.json.encode(Owner(task=task))) and self._store.create(
-                OWNER, b""
-            ):
+            if self._store.create(OWNER, owned) and self._store.create(OWNER, b""):
                 self._store.remove([OWNER])
                 raise Permanent(
                     f"{self._where}: this store replaces a file that should be created only once, so records could be "
                     "lost; use a store that supports If-None-Match",
                     code="store",
                 )
-        try:
-            owner = msgspec.json.decode(self._store.read(OWNER) or b"", type=Owner).task
-        except msgspec.DecodeError:
-            owner = "unknown"
-        if owner != task:
+        owner = self._read_owner()
+        if owner.task != task:
             raise Permanent(
-                f"folder {self._where!r} belongs to task {owner}, so task {task} cannot write there; "
+                f"folder {self._where!r} belongs to task {owner.task}, so task {task} cannot write there; "
                 "choose another path, or move the folder away if its task no longer exists",
                 code="folder-taken",
             )
+        if identity and identity != owner.identity:
+            self._store.replace(OWNER, owned)
+
+    def _read_owner(self) -> Owner:
+        try:
+            return msgspec.json.decode(self._store.read(OWNER) or b"", type=Owner)
+        except msgspec.DecodeError:
+            return Owner(task="unknown")
+
+    def _read_history(self, task: str) -> SinkHistory:
+        owner = self._read_owner()
+        if owner.task not in (task, "unknown"):
+            self._claim(task)  # raises the error that names the owner
+        generation, run = find_last_run(self._store, self._store.read(MANIFEST))
+        return SinkHistory(identity=owner.identity, generation=generation, run=run)
+
+    def _verify_shards(
+        self, context: SinkContext, shards: Sequence[str], *, discard: bool
+    ) -> Mapping[str, Position]:
+        if self._read_owner().task != context.task:
+            return {}
+        return verify_shards(self._store, context.run, shards, discard=discard)
 
     def _locked_commit(self, expected: Position, to: Position) -> None:
         with self._busy:
@@ -514,11 +556,12 @@ class FileSink:
         store = self._store
         hidden = [name for name in store.files() if name.endswith(".tmp")]
         gone = [run for run in runs(store) if verdict.supersedes(run.generation, run.run)]
-        if store.read(MANIFEST) != content:
+        if (previous := store.read(MANIFEST)) != content:
             if store.read(spare) == content:
                 store.move(spare, MANIFEST)
             else:
                 store.replace(MANIFEST, content)
+            store.remove(list_superseded_parts(previous, verdict))
         for run in gone:
             self._remove(task, run)
         self._sweep(hidden, published, gone)

@@ -8,6 +8,7 @@
     changes      follows the changes of a collection
     sink         writes documents and the shard's position
     staging      holds the records of a run until it is published
+    verify       reports which runs and records the database still has
 
 May import the modules directly below `plugins`. The driver is imported when a plugin connects, because it takes 150 ms
 and 6 MB.

@@ -11,7 +11,7 @@ Positions are in the collection `_collect_positions`, one document for each shar
 
 import contextlib
 import datetime as dt
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import bson
@@ -29,8 +29,10 @@ from plugins.api import (
     RecordError,
     RunSummary,
     SinkContext,
+    SinkHistory,
 )
 from plugins.erasure import Erasure
+from plugins.mongodb import verify
 from plugins.mongodb.connection import Mongo, MongoOptions, explained
 from plugins.mongodb.staging import POSITIONS, Staging, publish
 from plugins.mongodb.values import ENCODING, Kind, typed
@@ -87,6 +89,7 @@ class MongoSink:
             self._target = await self._mongo.collection()
             self._positions: Collection = self._target.database[POSITIONS]
             if context.mode == "upsert":
+                await verify.restart_emptied_upsert(self._target, context)
                 await self._prepare_upsert()
             else:
                 self._staging = Staging(self._target, context)
@@ -124,7 +127,29 @@ class MongoSink:
 
     async def publish(self, run: RunSummary) -> None:
         with explained(self._options):
-            await publish(await self._mongo.collection(), run)
+            target = await self._mongo.collection()
+            await publish(target, run)
+            await verify.record_published(target, run)
+
+    async def read_history(self, task: str) -> SinkHistory:
+        with explained(self._options):
+            return await verify.read_history(await self._mongo.collection(), task)
+
+    async def write_identity(self, task: str, identity: str) -> None:
+        with explained(self._options):
+            await verify.write_identity(await self._mongo.collection(), task, identity)
+
+    async def verify_published(self, task: str, *, accept: bool) -> str:
+        with explained(self._options):
+            return await verify.verify_published(await self._mongo.collection(), task, accept=accept)
+
+    async def verify_shards(
+        self, context: SinkContext, shards: Sequence[str], *, discard: bool
+    ) -> Mapping[str, Position]:
+        with explained(self._options):
+            return await verify.verify_shards(
+                await self._mongo.collection(), context, shards, discard=discard
+            )
 
     async def erase(self, erasure: Erasure) -> int:
         """Erases published records only."""
@@ -133,8 +158,10 @@ class MongoSink:
         wanted = {"$or": [{erasure.field: condition} for condition in _conditions(erasure)]}
         with explained(self._options):
             target = await self._mongo.collection()
+            count = await target.count_documents(wanted)
             if erasure.plan:
-                return await target.count_documents(wanted)
+                return count
+            await verify.note_deleted(target, count)
             return (await target.delete_many(wanted)).deleted_count
 
     async def find_remains(self, erasure: Erasure) -> list[str]:

@@ -40,7 +40,7 @@ class Staging:
     def __init__(self, target: "Collection", context: SinkContext) -> None:
         self._target = target
         self._context = context
-        self._staged = _staged(target, context.task, context.run)
+        self._staged = staging_collection(target, context.task, context.run)
         self._mark = ObjectId()
         self._count = 0
 
@@ -118,7 +118,7 @@ async def _publish(target: "Collection", runs: "Collection", run: RunSummary, ow
     if not await _move(target, run, own, replaces=replaces) or not run.complete:
         return
     await runs.update_one({"_id": own["_id"]}, {"$set": {"state": "complete"}})
-    await _staged(target, run.task, run.run).drop()
+    await staging_collection(target, run.task, run.run).drop()
     async for older in runs.find(others):
         if _age(older) < _age(own):
             await _drop(target, older, replaces=replaces)
@@ -144,7 +144,7 @@ async def _move(target: "Collection", run: RunSummary, own: dict[str, Any], *, r
         write,
     ]
     try:
-        await _staged(target, run.task, run.run).aggregate(steps)
+        await staging_collection(target, run.task, run.run).aggregate(steps)
     except OperationFailure as error:
         if error.code == CONVERSION_FAILURE:
             return False
@@ -160,7 +160,7 @@ async def _marks(target: "Collection", run: RunSummary) -> list[ObjectId]:
         [mark for shard in shards for mark in shard["marks"]],
         sum(shard["records"] for shard in shards),
     )
-    found = await _staged(target, run.task, run.run).count_documents({"mark": {"$in": marks}})
+    found = await staging_collection(target, run.task, run.run).count_documents({"mark": {"$in": marks}})
     if found < records or (len(shards) < len(run.shards) and records < run.records):
         raise Retryable(
             f"records that this run committed are missing: somebody has emptied a collection {INTERNAL}…; submit the "
@@ -172,7 +172,7 @@ async def _marks(target: "Collection", run: RunSummary) -> list[ObjectId]:
 
 async def _drop(target: "Collection", run: dict[str, Any], *, replaces: bool) -> None:
     """Discard the leftovers of an older run. If the result then lacks its records, mark the run as dropped."""
-    await _staged(target, run["task"], run["run"]).drop()
+    await staging_collection(target, run["task"], run["run"]).drop()
     runs, own = target.database[RUNS], {"_id": run["_id"]}
     if replaces or run["state"] == "complete":
         await runs.delete_one(own)
@@ -189,7 +189,7 @@ def _age(run: dict[str, Any]) -> tuple[int, str]:
     return run["generation"], run["run"]
 
 
-def _staged(target: "Collection", task: str, run: str) -> "Collection":
+def staging_collection(target: "Collection", task: str, run: str) -> "Collection":
     digest = hashlib.blake2b(f"{task} {run} {target.name}".encode(), digest_size=8).hexdigest()
     return target.database[f"{INTERNAL}staged_{digest}"]
 

@@ -2,9 +2,14 @@
 
 A commit goes batch by batch. Each batch is one transaction with its position, so it is stored exactly once. The
 position of a shard is the hash `_collect:TASK:RUN:SHARD:TARGET`. It expires after a long time without use.
+
+Two small keys per task never expire: `_collect:TASK:identity:TARGET` identifies the task, and
+`_collect:TASK:published:TARGET` names its last run. They reveal a server that was flushed, restored or failed over. The
+records themselves are not checked, because consumers and expiry remove them.
 """
 
 import re
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -20,6 +25,7 @@ from plugins.api import (
     RecordError,
     RunSummary,
     SinkContext,
+    SinkHistory,
 )
 from plugins.digits import to_json
 from plugins.erasure import Erasure
@@ -88,8 +94,7 @@ class RedisSink:
             raise Permanent(
                 "a list and a stream cannot upsert: remove mode and key, or use hash", code="options"
             )
-        target = options.hash or options.list or options.stream
-        self._place = f"_collect:{context.task}:{context.run}:{context.shard}:{target}"
+        self._place = self._state_key(context.task, context.run, context.shard)
         with explained(options):
             found: Any = await (await self._connection.redis()).hgetall(self._place)
             self.held = int(found.get(b"records", 0))
@@ -115,7 +120,47 @@ class RedisSink:
                 expected = step.end
 
     async def publish(self, run: RunSummary) -> None:
-        """Nothing to do: records are visible once they are committed."""
+        """Only note the run: records are visible once they are committed."""
+        key = self._state_key(run.task, "published")
+        with explained(self._options):
+            async with (await self._connection.redis()).pipeline() as pipeline:
+                # A sorted set that keeps its greatest member, so that a late publish cannot replace a newer one.
+                pipeline.zadd(key, {f"{run.generation:020d} {run.run}": 0})
+                pipeline.zremrangebyrank(key, 0, -2)
+                await pipeline.execute()
+
+    async def read_history(self, task: str) -> SinkHistory:
+        with explained(self._options):
+            redis: Any = await self._connection.redis()
+            identity = await redis.get(self._state_key(task, "identity")) or b""
+            newest = await redis.zrange(self._state_key(task, "published"), -1, -1) or [b"0 "]
+        generation, _, run = newest[0].decode().partition(" ")
+        return SinkHistory(
+            identity=identity.decode(), generation=int(generation), run=run, lists_old_runs=False
+        )
+
+    async def write_identity(self, task: str, identity: str) -> None:
+        with explained(self._options):
+            await (await self._connection.redis()).set(self._state_key(task, "identity"), identity)
+
+    async def verify_published(self, task: str, *, accept: bool) -> str:  # noqa: ARG002 -- see the module
+        return ""
+
+    async def verify_shards(
+        self,
+        context: SinkContext,
+        shards: Sequence[str],
+        *,
+        discard: bool,  # noqa: ARG002 -- nothing is staged
+    ) -> Mapping[str, Position]:
+        with explained(self._options):
+            async with (await self._connection.redis()).pipeline(transaction=False) as pipeline:
+                for shard in shards:
+                    pipeline.hget(self._state_key(context.task, context.run, shard), "position")
+                positions = await pipeline.execute()
+        return {
+            shard: msgspec.json.decode(data) for shard, data in zip(shards, positions, strict=True) if data
+        }
 
     async def erase(self, erasure: Erasure) -> int:
         if (template := self._options.hash) is None:
@@ -149,6 +194,10 @@ class RedisSink:
     async def shutdown(self) -> None:
         self._steps.take()
         await self._connection.close()
+
+    def _state_key(self, *names: str) -> str:
+        options = self._options
+        return f"_collect:{':'.join(names)}:{options.hash or options.list or options.stream}"
 
     def _write(self, record: Record) -> tuple[str, Any]:
         """The key of the hash or stream, and the fields. Raises RecordError if Redis cannot hold it."""

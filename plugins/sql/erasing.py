@@ -1,11 +1,12 @@
 """Deletes records from the tables of a sink, from its staging tables, and from its lists of keys."""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 from plugins.api import Permanent
 from plugins.erasure import Erasure
 from plugins.sql.columns import Fitter, by_name
 from plugins.sql.constraints import delete_rows
 from plugins.sql.database import VALUE, Column, Condition, Database
-from plugins.sql.state import TABLES, State
+from plugins.sql.state import HELD, POSITIONS, SHARD, TABLES, State
 from plugins.sql.writer import keys_of
 
 
@@ -21,6 +22,8 @@ async def erase(db: Database, state: State, fitter: Fitter, erasure: Erasure) ->
         rows = f"FROM {fitter.place(name)} WHERE {where.text}"
         async with db.transaction():
             [[count]] = await db.rows(f"SELECT COUNT(*) {rows}", *where.values)
+            if count and not erasure.plan:
+                await _note_erased(db, state, name, Condition(rows, where.values), int(count))
             if count and not erasure.plan and erasure.before:  # retention must not cascade into other tables
                 references = await fitter.find_foreign_keys(name, incoming=True)
                 await delete_rows(db, fitter.place(name), references, where)
@@ -28,6 +31,18 @@ async def erase(db: Database, state: State, fitter: Fitter, erasure: Erasure) ->
                 await db.run(f"DELETE {rows}", *where.values)
         total += 0 if name in keys else int(count)
     return total
+
+
+async def _note_erased(db: Database, state: State, name: str, rows: Condition, count: int) -> None:
+    """Lower the counts that `plugins.sql.verify` checks. Otherwise the erased rows would be collected again."""
+    await state.note_deleted(name, count)
+    for (run,) in await state.rows(TABLES, "run", staging=name):
+        column = db.quoted(SHARD)
+        for shard, erased in await db.rows(
+            f"SELECT {column}, COUNT(*) {rows.text} GROUP BY {column}", *rows.values
+        ):
+            lower = f"UPDATE {{table}} SET records = records - {erased:d} WHERE published = {HELD}"
+            await state.change(POSITIONS, lower, run=run, shard=shard)
 
 
 def _equal(db: Database, column: Column, erasure: Erasure) -> Condition:

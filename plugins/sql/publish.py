@@ -13,6 +13,7 @@ from plugins.sql.database import Condition, Database, Row
 from plugins.sql.ownership import Claim, Ownership
 from plugins.sql.state import HELD, MOVING, POSITIONS, SHOWN, TABLES, TARGETS, State, age
 from plugins.sql.transfer import Transfer
+from plugins.sql.verify import Verifier
 from plugins.sql.writer import Gone
 
 
@@ -27,6 +28,7 @@ class Publisher:
         self._fitter = fitter
         self._ownership = ownership
         self._transfer = Transfer(db, fitter, ownership)
+        self._verifier = Verifier(db, state, fitter)
         self._run = run
         self._gone = gone
 
@@ -49,6 +51,7 @@ class Publisher:
             if run.replaces and run.complete and self._gone != "keep":
                 await self._sweep()
             await state.move(run.run, run.shards, MOVING, SHOWN)
+            await self._verifier.record_counts()
             await state.put(
                 TARGETS, {"published_generation": run.generation, "published": run.run}, "task", "target"
             )
@@ -86,7 +89,9 @@ class Publisher:
         """
         run = self._run
         if [*map(tuple, await self._state.rows(TARGETS, "run"))] == [(run.run,)]:
-            await self._transfer.sweep(await self._list_tables(), task=run.task, run=run.run, gone=self._gone)
+            names = await self._list_tables()
+            async with self._verifier.noting_deletions(names):
+                await self._transfer.sweep(names, task=run.task, run=run.run, gone=self._gone)
 
     async def _refuse_late(self, before: tuple[int, str]) -> None:
         """Handle a publish that comes after a newer run was published.

@@ -11,7 +11,7 @@ same moment; the slower one then checks the table again.
 
 import asyncio
 import random
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -28,6 +28,7 @@ from plugins.api import (
     RecordsRefused,
     RunSummary,
     SinkContext,
+    SinkHistory,
 )
 from plugins.erasure import Erasure
 from plugins.options import InvalidOption, about
@@ -38,6 +39,7 @@ from plugins.sql.erasing import erase
 from plugins.sql.ownership import Ownership
 from plugins.sql.publish import Publisher
 from plugins.sql.state import HELD, POSITIONS, SHOWN, State, Stored, encoded
+from plugins.sql.verify import Verifier
 from plugins.sql.writer import Gone, Pending, Refusal, Writer
 
 STREAM = "{stream}"
@@ -126,6 +128,7 @@ class SqlSink:
             raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
         self._context = context
         db = await self._connected(context.task)
+        await self._restart_emptied_upsert(context)
         async with db.transaction():
             published = await self._state.open(context)
             newer = published is not None and context.generation > published[0]
@@ -204,6 +207,21 @@ class SqlSink:
             db, self._state, self._fitter, self._ownership, run=run, gone=self._options.gone
         ).publish()
 
+    async def read_history(self, task: str) -> SinkHistory:
+        return await (await self._verifier(task)).read_history()
+
+    async def write_identity(self, task: str, identity: str) -> None:
+        await (await self._verifier(task)).write_identity(identity)
+
+    async def verify_published(self, task: str, *, accept: bool) -> str:
+        return await (await self._verifier(task)).verify_published(accept=accept)
+
+    async def verify_shards(
+        self, context: SinkContext, shards: Sequence[str], *, discard: bool
+    ) -> Mapping[str, Position]:
+        await self._restart_emptied_upsert(context)
+        return await (await self._verifier(context.task)).verify_shards(context, shards, discard=discard)
+
     async def erase(self, erasure: Erasure) -> int:
         return await erase(await self._connected(erasure.task), self._state, self._fitter, erasure)
 
@@ -218,6 +236,13 @@ class SqlSink:
         if self._db is not None:
             await self._db.close()
             self._db = None
+
+    async def _restart_emptied_upsert(self, context: SinkContext) -> None:
+        verifier = await self._verifier(context.task)
+        await verifier.restart_emptied_upsert(context, deletes=self._options.gone != "keep")
+
+    async def _verifier(self, task: str) -> Verifier:
+        return Verifier(await self._connected(task), self._state, self._fitter)
 
     async def _connected(self, task: str) -> Database:
         if self._db is None:

@@ -9,6 +9,8 @@ So records and position are stored in one transaction, and each record exactly o
                          was published first
     _collect_tables      (task, target, run, name): a table that the run fills, and the table that holds its records
                          until they are published; "": the run writes into the user's table itself
+    _collect_counts      (task, target, name): how many rows a table must at least have; see `plugins.sql.verify`
+    _collect_identities  (task, target): the identity of the task, which tells it from others with the same name
 
 Fencing. Once a newer run of a task has opened a target, older runs that still execute somewhere cannot commit.
 """
@@ -25,6 +27,7 @@ from plugins.api import CollectError, Permanent, Position, SinkContext
 from plugins.sql.database import VALUE, Database, Row
 
 TARGETS, POSITIONS, TABLES = "_collect_targets", "_collect_positions", "_collect_tables"
+COUNTS, IDENTITIES = "_collect_counts", "_collect_identities"
 _COLUMNS = {
     TARGETS: "task {name}, target {name}, generation {integer}, run {name}, published_generation {integer}, "
     "published {name}, PRIMARY KEY (task, target)",
@@ -32,6 +35,8 @@ _COLUMNS = {
     "high {text}, published {integer}, PRIMARY KEY (task, target, run, shard)",
     TABLES: "task {name}, target {name}, run {name}, name {name}, staging {name}, "
     "PRIMARY KEY (task, target, run, name)",
+    COUNTS: "task {name}, target {name}, name {name}, min_rows {integer}, PRIMARY KEY (task, target, name)",
+    IDENTITIES: "task {name}, target {name}, identity {text}, PRIMARY KEY (task, target)",
 }
 SHARD = "_collect_shard"
 """The column of a staging table that names the shard of each row."""
@@ -73,7 +78,7 @@ class State:
         """Create the tables if they are missing. Other shards may do so at the same moment."""
         for last in (*[False] * TRIES, True):
             try:
-                await self._db.rows(f"SELECT 1 FROM {self.places[TABLES]} LIMIT 0")
+                await self._db.rows(f"SELECT 1 FROM {self.places[IDENTITIES]} LIMIT 0")
             except Permanent as error:
                 if error.code != "source-missing" or last:
                     raise
@@ -178,6 +183,12 @@ class State:
                 *values,
                 *some,
             )
+
+    async def note_deleted(self, name: str, rows: int) -> None:
+        """Record that the sink deleted up to this many rows of a table, so that no task takes them for lost."""
+        await self._db.run(
+            f"UPDATE {self.places[COUNTS]} SET min_rows = min_rows - {rows:d} WHERE name = {VALUE}", name
+        )
 
     def where(self, **fields: Any) -> tuple[str, list[Any]]:
         """A condition on columns that have these values."""

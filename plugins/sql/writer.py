@@ -368,6 +368,7 @@ class Writer:
                 where = matching(db, [columns[field] for field in self._key], keys[start : start + PORTION])
                 if self._gone == "delete":
                     await delete_rows(db, place, destination.references, where)
+                    await self._state.note_deleted(destination.table, len(keys[start : start + PORTION]))
                 elif self._gone == "mark":
                     await db.run(*marking(db, place, where.text), *where.values)
                 else:

@@ -168,6 +168,8 @@ async def test_replace_is_invisible_until_published_and_keeps_indexes(tmp_path: 
         }
     db.close()
     assert names == {
+        "_collect_counts",
+        "_collect_identities",
         "rows",
         "mine",
         "_collect_owned",

@@ -4,6 +4,7 @@ A job is one step of a run: plan it, run one shard, or publish it. One "solo" jo
 single shard. Jobs and reports are plain data, because they travel between nodes and to worker processes.
 """
 
+import zlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -34,6 +35,35 @@ class FixedPlan(msgspec.Struct, frozen=True, array_like=True):
     notes: dict[str, Any] = {}
 
 
+class TaskPast(msgspec.Struct, frozen=True, array_like=True):
+    """What the mesh knows of a task's past. `node.execution.sink_check` compares it with the sinks.
+
+    `created_ms`: when the task was submitted. This is its identity, which a restore and a move keep. Further times are
+    those of simultaneous submits through other nodes. `request`: a hash of the mesh and the submit's Idempotency-Key.
+    `last_run`, `last_run_with_records`: the newest published runs of the job's generation, other than the job's own.
+    `checked`: the latter was published by a version that checks sinks.
+    `later_runs`: runs that ended after `last_run`, and got far enough that a sink may have published them.
+    `accept_sink`: the user has decided that the run continues with the sinks as they are.
+    """
+
+    created_ms: tuple[int, ...]
+    request: str
+    last_run: str = ""
+    last_run_with_records: str = ""
+    checked: bool = True
+    later_runs: tuple[str, ...] = ()
+    accept_sink: bool = False
+
+
+def position_digest(position: Any) -> int:
+    """Hash a position as JSON. A run may have too many shards to send their positions with one job."""
+    try:
+        plain = msgspec.json.decode(msgspec.json.encode(position))
+    except (TypeError, ValueError, msgspec.MsgspecError):  # only a sink that stores no positions accepts this
+        return 0
+    return zlib.crc32(msgspec.json.encode(plain, order="deterministic"))
+
+
 class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """Everything that an executor needs to run the job. It looks nothing up in a ledger.
 
@@ -51,7 +81,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
     `notes`: only for a job that plans: what earlier runs have noted about the source.
     `shards`, `records`, `complete`: only for a job that publishes: the finished shards, the number of their records,
-    and whether no shard failed.
+    and whether no shard failed. `positions`: the `position_digest` of each of the `shards`.
+    `past`: only for a job that plans or publishes. An older steward sends none.
     """
 
     key: JobKey
@@ -82,6 +113,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     passed: tuple[int, ...] = ()
     known: Fields = {}
     policy: TenantPolicy | None = None
+    past: TaskPast | None = None
+    positions: tuple[int, ...] = ()
 
     @property
     def sink_run(self) -> str:
@@ -190,6 +223,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `after`: seconds that the source asks to wait before the next attempt.
     `patience`: the source is not broken, it only asks to wait. The shard is tried again until it has made no progress
     for that many seconds.
+    `lost_shards`: finished shards that must run again, because a sink has lost their records.
+    `sink_generation`: set if a sink disagrees with the mesh about the past: the newest generation in that sink.
     """
 
     key: JobKey
@@ -213,6 +248,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     notes: dict[str, Any] = {}
     spent: Spent = ()
     streams: dict[str, StreamProfile] = {}
+    lost_shards: tuple[str, ...] = ()
+    sink_generation: int | None = None
 
 
 class BundleReport(msgspec.Struct, frozen=True):

@@ -9,6 +9,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `speeds`: which nodes read the target of a scheduled task quickly
 - `retry_delay`, `rate_share`: how long a shard waits before it is tried again, and its share of the rate limit
 - `run_start`: what a new run starts from: the cursor, the gaps, or the run that it retries
+- `past`: what an executor needs to know of earlier runs to check the sinks
 - `pruning`: which old runs are removed, and what is kept of them
 - `queue`: which waiting work is next: fair shares between tenants, priorities, bulk groups
 - `eligibility`: which nodes can run a task, and why the others cannot
@@ -29,6 +30,7 @@ Runs
 - A run is partial if it set records aside. A replay of dead letters is partial while any dead letter of the task is
   left.
 - The positions in the ledger are hints. The end of a shard or run in the ledger is final.
+- If the job that publishes finds that a sink has lost finished shards, the steward runs them again.
 
 Stewards
 - The steward is the node with the largest claim in the slot's ledger, while it is ready and alive or suspect. When it

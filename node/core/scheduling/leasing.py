@@ -9,6 +9,7 @@ from node.core.protocol.messages import NodeFacts
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.eligibility import Needs, refusals
 from node.core.scheduling.executor import Credit, Executor
+from node.core.scheduling.past import identify_task
 from node.core.scheduling.queue import BulkGroup, Item
 from node.core.scheduling.run import LiveRun, LiveShard
 from node.core.scheduling.run_start import job_of, prepare
@@ -302,7 +303,8 @@ class Leasing:
         return len(places)
 
     def _jobs_of(self, group: BulkGroup, places: list[int], node: NodeId) -> Jobs:
-        specs = self.table.replicator.ledger(group.slot).specs_at(group.batch, places)
+        ledger = self.table.replicator.ledger(group.slot)
+        specs = ledger.specs_at(group.batch, places)
         keys = [JobKey(task, FIRST_RUN, "solo", "0") for task in ids_in(group.slot, group.batch, places)]
         first = Job(
             key=keys[0],
@@ -311,6 +313,7 @@ class Leasing:
             token=self.table.token(group.slot),
             shards=("0",),
             replaces=True,  # only tasks with mode "full" are queued in bulk
+            past=identify_task(ledger.batches[group.batch], self.table.mesh_id),
         )
         bundle = Bundle(first, dict(zip(keys, specs, strict=True)))
         if b'"limits"' in b"".join(specs):
@@ -349,7 +352,8 @@ class Leasing:
             self._loads[node] = self._loads.get(node, 0.0) + 1
         run.maybe_published |= run.phase == "publish"
         shard.rate = None if shard is run.step else work.rate_share()
-        self._lease(node, [job_of(work, run, shard, nodes=len(self.table.ownership.live()))])
+        nodes = len(self.table.ownership.live())
+        self._lease(node, [job_of(work, run, shard, nodes=nodes, mesh_id=self.table.mesh_id)])
 
     def _lease(self, node: NodeId, jobs: Jobs) -> None:
         if node == self.table.me:

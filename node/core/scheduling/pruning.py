@@ -127,6 +127,7 @@ def _collected(work: LiveTask, old: TaskFacts) -> Iterator[Collected]:
             notes={name: note for one in same for name, note in one.notes.items()},
             fields=functools.reduce(united, (one.fields for one in same)),
             covered=parts,
+            published=max(one.published for one in same),
         )
         parts = []
     yield from (one for summary in old.summaries for one in summary.collected if one.generation > generation)

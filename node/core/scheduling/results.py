@@ -33,6 +33,8 @@ from state.replication.messages import Send
 
 CLEARED_AT_ONCE = 10_000
 """Ids in one fact: some 200 KB."""
+MAX_REPEATS = 3
+"""How often a run repeats shards that a sink has lost, before it fails."""
 PROGRESS_INTERVAL = 1.0
 """Seconds between two progress facts of a run. Shorter makes ledgers grow and gains little, because the sink's
 position is what counts.
@@ -127,6 +129,8 @@ class Results:
                 self._take_position(work, run, shard, report)
                 run.streams = streams.added(run.streams, report.streams)
                 self._done(work, run, shard)
+            case "failed" if report.lost_shards and shard is run.step:
+                self._repeat_lost(work, run, report)
             case "failed":
                 self._take_position(work, run, shard, report)
                 self._failed(work, run, shard, report)
@@ -245,6 +249,15 @@ class Results:
         else:
             self._next_step(work, run)
 
+    def _repeat_lost(self, work: LiveTask, run: LiveRun, report: Report) -> None:
+        if run.repeats >= MAX_REPEATS:
+            error = f"a sink keeps losing the records of this run ({report.error}); repair it, then use `collect retry`"
+            self.finish(work, run, "failed", error=error)
+            return
+        run.repeat_shards(set(report.lost_shards))
+        self.table.notice(work, "retrying", shard=report.lost_shards[0], error=report.error, after=0)
+        self._next_step(work, run)
+
     def _failed(self, work: LiveTask, run: LiveRun, shard: LiveShard, report: Report) -> None:
         shard.error, shard.code = report.error, report.code
         shard.count_failure(self.table.now, waits=report.patience is not None)
@@ -261,7 +274,7 @@ class Results:
             self.table.notice(work, "retrying", shard=shard.key, error=report.error, after=round(delay, 3))
             return
         shard.state = "failed"
-        run.error = report.error
+        run.error, run.sink_generation = report.error, report.sink_generation
         if shard is run.step:
             self.finish(work, run, "failed", error=report.error)
             return

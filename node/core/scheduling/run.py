@@ -2,7 +2,7 @@
 
 import functools
 from collections import OrderedDict, defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from gossip.identity import NodeId
@@ -231,11 +231,13 @@ class LiveRun:
         "phase",
         "published",
         "ranges",
+        "repeats",
         "request",
         "retries",
         "scheduled_ms",
         "shards",
         "since",
+        "sink_generation",
         "solo",
         "started_ms",
         "step",
@@ -279,6 +281,9 @@ class LiveRun:
         self.retries: list[float] = []
         """A heap of the times at which failed jobs may be leased again."""
         self.unrecorded_ends: list[Ended] = []
+        self.repeats = 0
+        """How often this steward has repeated shards that a sink had lost."""
+        self.sink_generation: int | None = None
 
     def restore(self, facts: RunFacts) -> None:
         """Rebuild the run from the ledger. No shard counts as leased, so shards that still run are leased again."""
@@ -310,9 +315,27 @@ class LiveRun:
         """
         if self.phase != "shards" or self.solo or self.open or self.unpublishable():
             return
-        if not self.failed() or (self.ranges and self.finished()):
+        # The ledger still has a repeated shard as succeeded. If it has failed, its range must not count as covered.
+        if not self.failed() or (self.ranges and self.finished() and not self.repeats):
+            attempt = self.step.attempt + 1 if self.repeats else 1
             self.phase = "publish"
             self.step = LiveShard(PlannedShard("publish"))
+            self.step.attempt = attempt
+
+    def repeat_shards(self, lost: Collection[str]) -> None:
+        """Go back from publishing, and run these finished shards again from what the sinks still have.
+
+        The ledger keeps their ends. A steward that takes over therefore publishes, and finds the loss again.
+        """
+        before, self.shards = self.shards, Shards(shard.plan for shard in self.shards.values())
+        for key, shard in self.shards.items():
+            if key in lost:
+                shard.attempt = before[key].attempt + 1
+                shard.totals = Totals(fields=before[key].totals.fields)
+            else:
+                shard.restore_end(before[key].ended(self.token, before[key].at_ms))
+        self.phase, self.step.state = "shards", "failed"
+        self.repeats += 1
 
     def unpublishable(self) -> str:
         """Why the collected records may not be published; "" if they may."""
@@ -416,6 +439,8 @@ class LiveRun:
             since=self.since,
             published=self.published,
             streams=storable(self.streams, self.totals().read) if finished_ms and self.streams else {},
+            checked=True,
+            sink_generation=self.sink_generation,
         )
 
 

@@ -2,8 +2,9 @@
 
 from msgspec import json, structs
 
-from node.core.protocol.jobs import Job
+from node.core.protocol.jobs import Job, position_digest
 from node.core.scheduling.dead_letters import left, passed, records
+from node.core.scheduling.past import summarize_past
 from node.core.scheduling.run import ADDING, LiveRun, LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
@@ -85,6 +86,8 @@ def _continued(work: LiveTask, run: LiveRun) -> str:
     fact = merge.run_fact(work.facts.runs[last].facts) if last else None
     if fact is None or fact.published or fact.generation != run.generation:
         return ""
+    if fact.sink_generation is not None and not (fact.origin or fact.totals.written):
+        return ""  # it was stopped before it stored anything; the sink may have another run under its id
     return (
         last
         if fact.state in ("failed", "cancelled") and fact.revision >= work.desired.cursor_revision
@@ -152,7 +155,7 @@ def covered_by(work: LiveTask, generation: int) -> list[tuple[object, object]]:
     return [part for _, part in merge.covered(work.facts, generation)]
 
 
-def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int) -> Job:
+def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_id: str) -> Job:
     """The job for a shard that is leased now. `nodes`: how many nodes are alive.
 
     Only a job that publishes gets data about all shards. It would be too much to send with each of thousands.
@@ -162,6 +165,7 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int) -> Job
     if run.known is None:
         run.known = merge.fields(work.facts, run.generation) if spec.transform else {}
     publishes = run.solo or (shard is run.step and run.phase == "publish")
+    finished = run.finished() if publishes else ()
     return Job(
         key=run.job_key(str(work.id), shard),
         tenant=work.tenant,
@@ -180,7 +184,9 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int) -> Job
         dead_budget=max(0, spec.errors.max - _reported_letters(run)) if spec.errors.dead_letters else 0,
         letters=records(run.request, work.facts) if run.request.kind == "letters" else (),
         passed=passed(run.request, work.facts) if run.request.kind == "letters" else (),
-        shards=run.finished() if publishes else (),
+        shards=finished,
+        positions=tuple(position_digest(run.shards[key].position) for key in finished),
+        past=summarize_past(work, run, mesh_id) if run.solo or shard is run.step else None,
         complete=not publishes or not run.failed(),
         records=run.totals().written if publishes else 0,
         replaces=spec.mode == "full" and run.request.kind != "letters",

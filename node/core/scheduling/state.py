@@ -60,6 +60,8 @@ class SchedulerState:
         self.wall_ms = 0
         self.protocol = OLDEST
         """The protocol that the whole mesh speaks."""
+        self.mesh_id = ""
+        """Tells this mesh's submits from those of another mesh with the same Idempotency-Key."""
         self.keep_runs = KEEP_RUNS
         self.default_retry = Retry()
         """For tasks that have no retry policy of their own."""

@@ -11,7 +11,7 @@ from node.core.task_view import TaskReader
 from node.core.user_facts import FactOf
 from node.problems import refuse
 from node.schema import TERMINAL, DeadLetterItem, PluginTable, TaskSpec
-from node.services.tasks.cursors import state_change
+from node.services.tasks.cursors import full_refresh, state_change
 from node.services.tasks.read import TaskReads, plain
 from node.services.tasks.write import TaskWrites, run_name
 from node.spec import credentials
@@ -94,7 +94,10 @@ class Controls:
         if action == "run":
             if state in ("running", "pending"):
                 raise refuse(409, "running", f"the task is {state}; run it again when this run has ended")
-            return [wish("run", {}, run_name("run", reader, f"{reader.id}|{arguments['key']}"))]
+            refresh = details.get("full_refresh")
+            facts = [wish("replace", full_refresh(reader, self.registry))] if refresh else []
+            values = {"accept_sink": True} if refresh or details.get("accept_sink") else {}
+            return [*facts, wish("run", values, run_name("run", reader, f"{reader.id}|{arguments['key']}"))]
         if action == "patch":
             names = {"priority": "priority", "limits": "limits", "retry": "retry-policy"}
             return [

@@ -1,4 +1,4 @@
-"""Checks a cursor that a user gives to a task."""
+"""Checks a cursor that a user gives to a task, or a request to start over."""
 
 from typing import Any
 
@@ -24,10 +24,7 @@ def state_change(reader: TaskReader, details: dict[str, Any], registry: Registry
     if (spec.mode == "full" and not compares) or not getattr(source, "replays", True):
         why = 'its mode is "full"' if spec.mode == "full" else "its source gives each record only once"
         raise refuse(409, "no-state", f"the task has no state that you can change: {why}")
-    if reader.work.run is not None or any(
-        run.started_at and run.state not in TERMINAL for run in reader.runs()
-    ):
-        raise refuse(409, "running", "the task is in the middle of a run; wait until the run has ended")
+    _require_idle(reader)
     wish = {"spec": msgspec.json.encode(spec, order="deterministic")}
     if "cursor" not in details:
         return {**wish, "generation": 1}
@@ -39,6 +36,28 @@ def state_change(reader: TaskReader, details: dict[str, Any], registry: Registry
     if not getattr(source, "continues", False):
         raise refuse(409, "no-state", "the task has no cursor; `collect state reset` makes it start over")
     return {**wish, "cursor": cursor}
+
+
+def full_refresh(reader: TaskReader, registry: Registry) -> dict[str, Any]:
+    """Return the arguments of the wish that starts the task over, whatever its sinks hold. Raises Refused 409.
+
+    Sinks refuse older generations, so the new one is above any that a stopped run has seen in a sink.
+    """
+    spec, generation = reader.effective.current, reader.effective.generation
+    if not getattr(registry.find("collector", spec.source["plugin"]), "replays", True):
+        detail = "the source gives each record only once, so the task cannot collect everything again"
+        raise refuse(409, "no-state", f"{detail}; --accept-sink continues with the sink as it is")
+    _require_idle(reader)
+    seen = [fact.sink_generation or 0 for run in reader.facts.runs.values() for fact in run.facts.values()]
+    step = max([generation, *seen]) + 1 - generation
+    return {"spec": msgspec.json.encode(spec, order="deterministic"), "generation": step}
+
+
+def _require_idle(reader: TaskReader) -> None:
+    if reader.work.run is not None or any(
+        run.started_at and run.state not in TERMINAL for run in reader.runs()
+    ):
+        raise refuse(409, "running", "the task is in the middle of a run; wait until the run has ended")
 
 
 def _like(before: Any, cursor: Any) -> Any:

@@ -18,6 +18,7 @@ from node.api.request import (
     Nothing,
     PatchBody,
     RetryBody,
+    RunBody,
     check_parameters,
     decode_task,
     given,
@@ -288,6 +289,7 @@ TASKS_ROUTES = (
 
 
 ACTIONS = ("run", "pause", "resume", "retry", "cancel")
+BODIES: dict[str, type[Section]] = {"run": RunBody, "retry": RetryBody}
 
 
 async def act(request: web.Request) -> web.Response:
@@ -394,17 +396,14 @@ async def _many(request: web.Request, query: Query) -> web.Response:
 
 
 async def _arguments(request: web.Request, action: str) -> dict[str, Any]:
-    if action != "retry":
-        await read_table(request, Nothing)
-        return {}
-    body, table = await read_table(request, RetryBody)
+    body, table = await read_table(request, BODIES.get(action, Nothing))
     return given(body, table)
 
 
 def _act_route(
     path: str, handler: Any, name: str, about: str, answer: Any, *parameters: Parameter
 ) -> list[Route]:
-    """One operation per action. Only retry has arguments."""
+    """One operation per action. Only run and retry have arguments."""
     return [
         Route(
             method="POST",
@@ -416,7 +415,7 @@ def _act_route(
             role="operator",
             scope="tenant",
             parameters=(*parameters, KEY),
-            body=RetryBody if action == "retry" else Nothing,
+            body=BODIES.get(action, Nothing),
             body_required=False,
             answers={200: answer},
             problems=(404, 409, 412, 422, 503, 507),

@@ -1,0 +1,55 @@
+"""Summarises the earlier runs of a task for an executor, which compares them with the sinks."""
+
+import hashlib
+
+from msgspec.structs import replace
+
+from node.core.protocol.jobs import TaskPast
+from node.core.scheduling.run import LiveRun
+from node.core.scheduling.task import LiveTask
+from state import merge
+from state.entries import Batch
+from state.facts import FIRST_RUN
+
+
+def identify_task(entry: Batch, mesh_id: str) -> TaskPast:
+    """Return the past of a task that has not run yet: its identity only."""
+    request = hashlib.blake2b(f"{mesh_id}|{entry.key}".encode(), digest_size=8).hexdigest()
+    return TaskPast((entry.created_ms, *entry.also_created_ms), request)
+
+
+def summarize_past(work: LiveTask, run: LiveRun, mesh_id: str) -> TaskPast:
+    """Describe the runs before `run`, in its generation, by the ids under which the sinks know them."""
+    own = run.origin or run.name
+    published = {
+        old.published: (True, True)  # run -> whether it has records, and whether it was checked
+        for summary in work.facts.summaries
+        for old in summary.collected
+        if old.generation == run.generation
+    }
+    if run.generation == 0 and work.ended_in_bulk(FIRST_RUN):
+        published[FIRST_RUN] = (False, False)  # only full runs end in bulk, and their records are not checked
+    attempted = set()
+    for name, facts in work.facts.runs.items():
+        fact = merge.run_fact(facts.facts)
+        if fact is None or fact.generation != run.generation or fact.state not in merge.TERMINAL:
+            continue
+        if fact.published:
+            published[fact.origin or name] = (fact.totals.written > 0, fact.checked)
+        if fact.published or fact.totals.written or fact.shards.get("succeeded"):
+            attempted.add(fact.origin or name)
+    published.pop(own, None)
+    last_run = max(published, default="")
+    with_records = max((name for name, (has_records, _) in published.items() if has_records), default="")
+    asked = [
+        run.request,
+        *(request for request in work.desired.requests if request.run == run.request.origin),
+    ]
+    return replace(
+        identify_task(work.entry, mesh_id),
+        last_run=last_run,
+        last_run_with_records=with_records,
+        checked=not with_records or published[with_records][1],
+        later_runs=tuple(sorted(name for name in attempted if name > last_run)),
+        accept_sink=any(request.arguments.get("accept_sink") for request in asked),
+    )

@@ -1,0 +1,276 @@
+"""Checks that a sink and the mesh agree about the past of a task.
+
+The mesh keeps a task's cursor and the sink keeps its records, so either can go back in time without the other. Every
+run therefore compares them twice: before it stores anything, and again before it is published. `find_conflict` makes
+the decision. Sinks only report facts, through `plugins.api.VerifiableSink`; other sinks are not checked.
+
+    foreign   The sink was written by another task with the same id. Ids derive from names and the first run is always
+              "0-submit", so the sink would take the other task's run for this one.
+    behind    The sink lacks published records, and the cursor is already past them.
+    ahead     The sink has runs that the mesh does not know, so the old cursor would collect their records again.
+
+Because every run checks before it publishes, it is enough to compare the last published run. The cost does not grow
+with the number of runs.
+
+Before publishing, `require_shards` also compares the position of each finished shard with the one that it reported.
+"""
+
+import datetime as dt
+from collections.abc import Mapping
+from typing import Any, TypeGuard
+
+import msgspec
+
+from node.core.protocol.jobs import Job, TaskPast, position_digest
+from node.execution.plugins import JobPlugins
+from node.schema import TaskSpec
+from plugins.api import Permanent, Retryable, SinkHistory, VerifiableSink
+from state.facts import FIRST_RUN, Millis
+
+RESUBMIT_WINDOW_MS = 86_400_000
+"""How long after a submit the same request, sent to the same mesh again, still means the same task."""
+
+
+class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True):
+    """The identity of the task that writes to a sink, stored in that sink as JSON. See `TaskPast` for the fields.
+
+    `run`, `after`: the run that began last, and the published run from whose cursor it began. A mesh that went back
+    may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
+    """
+
+    created_ms: Millis
+    request: str
+    generation: int
+    run: str = ""
+    after: str = ""
+
+    def belongs_to(self, past: TaskPast) -> bool:
+        """Tell whether the task stored this identity. A submit that a client repeats after a crash gets a new time."""
+        repeated = abs(self.created_ms - past.created_ms[0]) < RESUBMIT_WINDOW_MS
+        return self.created_ms in past.created_ms or (repeated and self.request == past.request)
+
+
+class SinkFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """What a sink has reported.
+
+    `missing`: describes published records that are gone. `has_leftovers`: the sink has no identity, but has commits
+    under the id of a first run that has not begun. `deduplicates`: a repeated run stores nothing twice.
+    """
+
+    history: SinkHistory
+    identity: TaskIdentity | None = None
+    missing: str = ""
+    has_leftovers: bool = False
+    deduplicates: bool = False
+
+
+class Conflict(msgspec.Struct, frozen=True):
+    """Why a run must stop. `acceptance`: what the user accepts by continuing; "" if the task cannot continue."""
+
+    code: str
+    reason: str
+    acceptance: str = ""
+
+
+class SinkConflict(Permanent):
+    """The sink and the mesh disagree. `generation`: the newest in the sink, which a full refresh must exceed."""
+
+    def __init__(self, message: str, *, code: str, generation: int) -> None:
+        super().__init__(message, code=code)
+        self.generation = generation
+
+
+class ShardsLost(Retryable):
+    """The sink no longer has everything that these finished shards committed. They must run again."""
+
+    code = "sink-lost"
+
+    def __init__(self, shards: list[str]) -> None:
+        super().__init__(
+            f"it has lost records that {len(shards):,} finished shards of this run committed, such as shard "
+            f"{shards[0]}; they are collected again"
+        )
+        self.shards = shards
+
+
+def find_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> Conflict | None:
+    """Decide whether the run may write to the sink. Returns None if it may."""
+    history, identity = sink.history, sink.identity
+    superseded = _newest_generation(sink) > job.generation
+    if past.accept_sink and not superseded:
+        return None
+    unknown = _has_unknown_run(job, past, sink)
+    # Version 1.0.0 stored no identity. The id of a task without a name is random, so such a sink is its own.
+    suspicious = spec.name is not None and (unknown or sink.has_leftovers)
+    foreign = suspicious if identity is None else not identity.belongs_to(past)
+    if foreign:
+        submitted = f", submitted at {_format_time(identity.created_ms)}" if identity else ""
+        reason = (
+            f"it was written by another task with the same name{submitted}: a task of another mesh, or one that was "
+            "deleted. If that task is still in use, choose another destination"
+        )
+        return Conflict("sink-foreign", reason, "" if superseded else "keep its records and add to them")
+    went_back = "the mesh was probably restored from an older backup, or has lost data"
+    if superseded:
+        return Conflict("sink-ahead", f"it was written by a later version of this task; {went_back}")
+    if job.mode == "full":
+        return None
+    if unknown and not sink.deduplicates:
+        reason = f"it has run {history.run}, which this mesh does not know, so records would be stored twice"
+        return Conflict("sink-ahead", f"{reason}; {went_back}", "accept duplicates")
+    if loss := _describe_loss(job, spec, past, sink):
+        return Conflict("sink-behind", loss, "accept the gap")
+    return None
+
+
+def _format_time(ms: int) -> str:
+    return f"{dt.datetime.fromtimestamp(ms / 1000, dt.UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _newest_generation(sink: SinkFacts) -> int:
+    return max(sink.history.generation, sink.identity.generation if sink.identity else 0)
+
+
+def _has_later_run(job: Job, past: TaskPast, history: SinkHistory) -> bool:
+    return history.generation == job.generation and history.run > past.last_run
+
+
+def _has_unknown_run(job: Job, past: TaskPast, sink: SinkFacts) -> bool:
+    history, identity = sink.history, sink.identity
+    if not _has_later_run(job, past, history) or history.run in past.later_runs:
+        return False
+    if history.run != job.sink_run:
+        return True
+    # An earlier attempt may have published this very run, and died before it could report that.
+    if identity is None:
+        return not _has_begun(job)
+    return (identity.run, identity.after) != (job.sink_run, past.last_run)
+
+
+def _has_begun(job: Job) -> bool:
+    return job.key.kind == "publish" or job.resume is not None
+
+
+def _describe_loss(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> str:
+    history, expected = sink.history, past.last_run_with_records
+    if not expected or (history.generation, history.run) >= (job.generation, expected):
+        hint = "If another program removes them on purpose, set expect.consumed = true"
+        return sink.missing and f"published records are missing: {sink.missing}. {hint}"
+    if not (past.checked or history.lists_old_runs):
+        return ""
+    if history.run:
+        return (
+            f"its last run is {history.run}, but run {expected} was published later; it was probably restored from a "
+            "backup, or failed over to a replica that was behind"
+        )
+    if spec.expect.consumed:
+        return ""
+    return (
+        f"it has no trace of the earlier runs, up to run {expected}; it was probably removed or replaced. Remove any "
+        "records that are left there before you collect them again"
+    )
+
+
+def is_verifiable(sink: Any) -> TypeGuard[VerifiableSink]:
+    return hasattr(sink, "read_history")  # `isinstance` with a Protocol is slow
+
+
+async def verify_sink(plugins: JobPlugins, index: int, sink: Any, *, task: str = "") -> None:
+    """Check the sink against the task's past, and store the task's identity there. Raises SinkConflict.
+
+    `task`: the id of a member of a bundle.
+    """
+    job, past, task = plugins.job, plugins.job.past, task or plugins.job.key.task
+    if past is None or not is_verifiable(sink):
+        return
+    facts = await _read_facts(plugins, index, sink, task)
+    if conflict := find_conflict(job, plugins.spec, past, facts):
+        raise _explain(plugins, conflict, _newest_generation(facts))
+    identity = TaskIdentity(created_ms=past.created_ms[0], request=past.request, generation=job.generation)
+    if job.mode != "full":
+        identity = msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
+    if identity == facts.identity:
+        return
+    await sink.write_identity(task, msgspec.json.encode(identity).decode())
+    history = facts.history
+    repeats = job.mode != "full" and not facts.deduplicates and history.run != job.sink_run
+    if repeats and _has_later_run(job, past, history):
+        await plugins.alert(
+            f"sink {plugins.spec.sink[index]['plugin']} has the records of run {history.run}, which did not move the "
+            f"task's cursor; run {job.key.run} may store them a second time"
+        )
+
+
+async def _read_facts(plugins: JobPlugins, index: int, sink: VerifiableSink, task: str) -> SinkFacts:
+    job, spec, past = plugins.job, plugins.spec, plugins.job.past
+    assert past is not None
+    history = await sink.read_history(task)
+    identity = _decode_identity(history.identity)
+    missing, has_leftovers = "", False
+    own = identity is None or identity.belongs_to(past) or past.accept_sink
+    if job.mode != "full" and own and history.run and history.generation == job.generation:
+        missing = await sink.verify_published(task, accept=past.accept_sink or spec.expect.consumed)
+    is_new = job.sink_run == FIRST_RUN and not (_has_begun(job) or past.later_runs)
+    if identity is None and spec.name and is_new:
+        positions = await sink.verify_shards(plugins.sink_context(index), ("plan", "0"), discard=False)
+        has_leftovers = any(position is not None for position in positions.values())
+    return SinkFacts(
+        history=history,
+        identity=identity,
+        missing=missing,
+        has_leftovers=has_leftovers,
+        deduplicates=spec.sink[index].get("mode") == "upsert" or not plugins.replays,
+    )
+
+
+def _decode_identity(text: str) -> TaskIdentity | None:
+    """A damaged identity counts as none: the sink is then adopted if the mesh knows its last run."""
+    try:
+        return msgspec.json.decode(text, type=TaskIdentity) if text else None
+    except msgspec.DecodeError:
+        return None
+
+
+async def require_shards(plugins: JobPlugins, index: int, sink: Any, reported: Mapping[str, int]) -> None:
+    """Raise ShardsLost unless the sink has every shard at the position that the shard reported.
+
+    `reported`: shard -> `position_digest`. A queue cannot deliver lost records again, so it raises SinkConflict.
+    """
+    job, past = plugins.job, plugins.job.past
+    if past is None or not reported or not is_verifiable(sink):
+        return
+    if not plugins.replays and (past.accept_sink or index < len(plugins.spec.sink) - 1):
+        return  # with a queue, only the last sink is certain to be at the reported position
+    positions = await sink.verify_shards(plugins.sink_context(index), [*reported], discard=plugins.replays)
+    lost = [shard for shard, digest in reported.items() if position_digest(positions.get(shard)) != digest]
+    if not lost:
+        return
+    history = await sink.read_history(job.key.task)
+    if (history.generation, history.run) > (job.generation, job.sink_run):
+        return  # a newer run has cleaned up after this one; `publish` decides what that means
+    if not plugins.replays:
+        raise explain_lost_commits(plugins)
+    error = ShardsLost(lost)
+    await plugins.alert(f"sink {plugins.spec.sink[index]['plugin']}: {error}")
+    raise error
+
+
+def explain_lost_commits(plugins: JobPlugins) -> SinkConflict:
+    """Build the error for a sink that has lost commits of a source that delivers each record only once."""
+    reason = "it has lost records that this run committed, and the source cannot deliver them again"
+    return _explain(plugins, Conflict("sink-behind", reason, "accept the gap"), plugins.job.generation)
+
+
+def _explain(plugins: JobPlugins, conflict: Conflict, generation: int) -> SinkConflict:
+    spec = plugins.spec
+    command = f"collect run {spec.name or plugins.job.key.task}"
+    if spec.name and spec.tenant != "default":
+        command += f" --tenant {spec.tenant}"
+    sentences = [conflict.reason]
+    if plugins.replays:
+        sentences.append(
+            f"To collect everything again and replace its records, run `{command} --full-refresh`"
+        )
+    if conflict.acceptance:
+        sentences.append(f"To {conflict.acceptance}, run `{command} --accept-sink`")
+    return SinkConflict(". ".join(sentences), code=conflict.code, generation=generation)

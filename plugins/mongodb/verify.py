@@ -1,0 +1,119 @@
+"""Reports what the database still has of a task's runs; see `plugins.api.VerifiableSink`.
+
+`_collect_tasks` has one document for each task and collection: the task's identity, its last upsert run, and how many
+documents the collection must at least have. That number reveals a collection that was dropped, emptied or restored
+alone. Counting stops at `MAX_VERIFIED_ROWS`, so that it costs the same for any larger collection.
+"""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from plugins.api import MAX_VERIFIED_ROWS, Position, RunSummary, SinkContext, SinkHistory
+from plugins.mongodb.connection import INTERNAL
+from plugins.mongodb.staging import POSITIONS, PUBLISHED, RUNS, staging_collection
+
+if TYPE_CHECKING:
+    from plugins.mongodb.connection import Collection
+
+TASKS = f"{INTERNAL}tasks"
+
+
+async def read_history(target: "Collection", task: str) -> SinkHistory:
+    state = await _read_state(target, task)
+    staged = await target.database[RUNS].find_one(
+        {"task": task, "collection": target.name, "state": {"$in": PUBLISHED}},
+        sort=[("generation", -1), ("run", -1)],
+    )
+    runs = [(last["generation"], last["run"]) for last in (staged, state.get("upserted")) if last]
+    generation, run = max(runs, default=(0, ""))
+    return SinkHistory(
+        identity=state.get("identity", ""), generation=generation, run=run, lists_old_runs=False
+    )
+
+
+async def write_identity(target: "Collection", task: str, identity: str) -> None:
+    await _update_state(target, task, {"$set": {"identity": identity}})
+
+
+async def record_published(target: "Collection", run: RunSummary) -> None:
+    """Record the present size of the collection. Also record an upsert, which has no document in `RUNS`."""
+    change: dict[str, Any] = {"$set": {"min_documents": await _count_documents(target)}}
+    if not await target.database[RUNS].find_one(
+        {"task": run.task, "collection": target.name, "run": run.run}
+    ):
+        change["$max"] = {"upserted": {"generation": run.generation, "run": run.run}}
+    await _update_state(target, run.task, change)
+
+
+async def note_deleted(target: "Collection", documents: int) -> None:
+    """Record that the sink deletes this many documents, so that no task takes them for lost."""
+    lower = {"$inc": {"min_documents": -documents}}
+    await target.database[TASKS].update_many({"collection": target.name}, lower)
+
+
+async def verify_published(target: "Collection", task: str, *, accept: bool) -> str:
+    documents = await _count_documents(target)
+    if accept:
+        await _update_state(target, task, {"$set": {"min_documents": documents}})
+        return ""
+    expected = (await _read_state(target, task)).get("min_documents", 0)
+    if documents < expected:
+        return f"the collection {target.name!r} has {documents:,} documents, but had at least {expected:,}"
+    return ""
+
+
+async def restart_emptied_upsert(target: "Collection", context: SinkContext) -> None:
+    """Forget the positions of an upsert whose collection was dropped or emptied since it committed records.
+
+    Call it before each shard, because the next commit fills the collection again and hides the loss. A wrong alarm only
+    repeats upserts.
+    """
+    if context.mode == "upsert" and not context.consumed and not await target.find_one({}, {"_id": 1}):
+        committed = {
+            "task": context.task,
+            "collection": target.name,
+            "run": context.run,
+            "records": {"$gt": 0},
+        }
+        await target.database[POSITIONS].delete_many(committed)
+
+
+async def verify_shards(
+    target: "Collection", context: SinkContext, shards: Sequence[str], *, discard: bool
+) -> dict[str, Position]:
+    await restart_emptied_upsert(target, context)
+    run = {"task": context.task, "collection": target.name, "run": context.run}
+    positions = target.database[POSITIONS]
+    stored = await positions.find({**run, "shard": {"$in": list(shards)}}).to_list()
+    damaged = []
+    if marks := [mark for shard in stored for mark in shard["marks"]]:
+        steps: list[dict[str, Any]] = [
+            {"$match": {"mark": {"$in": marks}}},
+            {"$group": {"_id": "$shard", "count": {"$sum": 1}}},
+        ]
+        groups = await staging_collection(target, context.task, context.run).aggregate(steps)
+        staged = {group["_id"]: group["count"] async for group in groups}
+        # Look at the run afterwards: a publish that is complete has dropped the staging collection.
+        if not await target.database[RUNS].find_one({**run, "state": "complete"}):
+            damaged = [shard["shard"] for shard in stored if staged.get(shard["shard"], 0) < shard["records"]]
+    if damaged and discard:  # their staged records lose their marks, and are never published
+        await positions.delete_many({**run, "shard": {"$in": damaged}})
+    intact = {shard["shard"] for shard in stored}.difference(damaged)
+    return {
+        shard["shard"]: msgspec.json.decode(shard["position"]) for shard in stored if shard["shard"] in intact
+    }
+
+
+async def _count_documents(target: "Collection") -> int:
+    return await target.count_documents({}, limit=MAX_VERIFIED_ROWS)
+
+
+async def _read_state(target: "Collection", task: str) -> dict[str, Any]:
+    return await target.database[TASKS].find_one({"_id": f"{task} {target.name}"}) or {}
+
+
+async def _update_state(target: "Collection", task: str, change: dict[str, Any]) -> None:
+    change = {**change, "$setOnInsert": {"task": task, "collection": target.name}}
+    await target.database[TASKS].update_one({"_id": f"{task} {target.name}"}, change, upsert=True)
