@@ -4,7 +4,7 @@ import asyncio
 import json
 import re
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 
 from node.cli import app
@@ -41,12 +41,15 @@ SECRETS = frozenset(re.findall(r'secret = "(\w+)"', "".join(TASKS.values())))
 
 
 async def run_tasks(
-    mesh: Mesh, names: set[str], addresses: Mapping[str, str], then: Sequence[str] = ()
+    mesh: Mesh,
+    names: set[str],
+    addresses: Mapping[str, str],
+    then: Sequence[Callable[[Mesh], Awaitable[bool]]] = (),
 ) -> None:
     """Start the node of `mesh`. Each task must write records and reject none. Each secret is `guest`.
 
     `addresses`: patterns in the tasks, and what replaces them. `NAME` in a replacement is the name of the task.
-    `then`: commands that must succeed soon after the tasks.
+    `then`: checks that must pass soon after the tasks.
     """
     assert names
     shop.write_files(mesh.root)
@@ -67,8 +70,22 @@ async def run_tasks(
         started = [task for name in sorted(names) for task in await _start(mesh, name, local)]
         errors = {task: error for task in started if (error := await _error(mesh, task))}
         assert not errors, errors
-        for line in then:
-            await until(partial(_succeeds, mesh, *line.split()), line, 180, 1)
+        for check in then:
+            await until(partial(check, mesh), check.__name__, 180, 1)
+
+
+async def verify_finds_no_difference(mesh: Mesh) -> bool:
+    """Everything must be checked and equal, except the sinks that are not folders."""
+    async with mesh.nodes[0].client() as client:
+        findings = [line.finding async for line in client.verify() if line.finding]
+    kinds = {finding.what.partition(" were not checked: ")[0] for finding in findings}
+    return {"sql sinks", "mongodb sinks"} <= kinds and all(
+        re.fullmatch(r"\w+ sinks( in S3)?", kind) for kind in kinds
+    )
+
+
+async def backup_drill_succeeds(mesh: Mesh) -> bool:
+    return await _succeeds(mesh, "backup", "drill")
 
 
 async def _succeeds(mesh: Mesh, *words: str) -> bool:

@@ -13,7 +13,14 @@ from node.app import App
 from node.config.config import load
 from tests.docs import shop
 from tests.docs.blocks import DOCS, GUIDES, PLUGIN, blocks, configurations
-from tests.docs.tasks import TASKS, WITH_CONNECTORS, WITH_SERVERS, run_tasks
+from tests.docs.tasks import (
+    TASKS,
+    WITH_CONNECTORS,
+    WITH_SERVERS,
+    backup_drill_succeeds,
+    run_tasks,
+    verify_finds_no_difference,
+)
 from tests.plugins.buckets import Files, bucket
 from tests.plugins.databases import Base, mysql, postgres
 from tests.plugins.queues import Queue
@@ -115,7 +122,9 @@ async def test_tasks_with_servers(
     }.items():
         monkeypatch.setenv(f"AWS_{name}", value)
     try:
-        await run_tasks(mesh, WITH_SERVERS, addresses, then=["verify", "backup drill"])
+        await run_tasks(
+            mesh, WITH_SERVERS, addresses, then=[verify_finds_no_difference, backup_drill_succeeds]
+        )
     finally:
         async with Queue(rabbitmq).channel() as channel:
             await channel.queue_delete("collect.tasks")  # another test declares it with other arguments
