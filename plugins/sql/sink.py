@@ -38,7 +38,7 @@ from plugins.sql.database import KIND, KINDS, Database
 from plugins.sql.erasing import erase
 from plugins.sql.ownership import Ownership
 from plugins.sql.publish import Publisher
-from plugins.sql.state import HELD, POSITIONS, SHOWN, State, Stored, encoded
+from plugins.sql.state import HELD, POSITIONS, SHOWN, TARGETS, State, Stored, encoded
 from plugins.sql.verify import Verifier
 from plugins.sql.writer import Gone, Pending, Refusal, Writer
 
@@ -184,13 +184,14 @@ class SqlSink:
         """Raises RecordsRefused if the database refuses rows. The next call then stores the other records."""
         if not self._count and encoded(to) == encoded(expected):
             return
-        conflicts = 0
+        conflicts, search = 0, False
         while True:
             try:
-                await self._commit(expected, to)
+                await self._commit(expected, to, search=search)
             except _RolledBack as rolled_back:
-                if not await self._writer.widen(rolled_back.refusals):
+                if search and not await self._writer.widen(rolled_back.refusals):
                     raise self._discard(rolled_back.refusals) from None
+                search = not search
             except CollectError as error:
                 conflicts += 1
                 if error.code != "conflict" or conflicts == TRIES:
@@ -255,18 +256,25 @@ class SqlSink:
             await self._ownership.load()
         return self._db
 
-    async def _commit(self, expected: Position, to: Position) -> None:
+    async def _commit(self, expected: Position, to: Position, *, search: bool) -> None:
+        """Store records and position in one transaction. `search`: find each row that the database refuses.
+
+        A search excludes the other shards. MySQL keeps the locks of statements that were undone, and these would make
+        the shards wait for each other.
+        """
         context, state, db = self._context, self._state, await self._connected(self._context.task)
         writes = [
             write for name, some in self._pending.items() for write in await self._writer.prepare(name, some)
         ]
         async with db.transaction():
+            if search:
+                await state.rows(TARGETS, "run", db.lock)
             await state.fence(context)
             found = await state.stored(context.run, context.shard) or Stored()
             if encoded(found.position) != encoded(expected):
                 raise PositionMoved(found.position)
             await db.check_immediately()
-            if refusals := await self._writer.write(writes):
+            if refusals := await self._writer.write(writes, search=search):
                 raise _RolledBack(refusals)
             held = found.records + self._count
             await state.store(context.run, context.shard, Stored(to, held, self.high), self._place)

@@ -62,7 +62,7 @@ class Write(msgspec.Struct, frozen=True):
 
 
 class Refusal(NamedTuple):
-    """A write of one row, and the database's reason to refuse it."""
+    """A write, and the database's reason to refuse it."""
 
     write: Write
     error: Permanent
@@ -182,16 +182,21 @@ class Writer:
             writes.append(Write(name, deleted, values, deleted=True))
         return writes + await self._prepare_rows(name, current, pending.fields)
 
-    async def write(self, writes: Sequence[Write]) -> list[Refusal]:
+    async def write(self, writes: Sequence[Write], *, search: bool) -> list[Refusal]:
         """Write all rows that the database accepts, and return the others. Needs a transaction.
 
-        A statement that is refused is cut in halves until the bad rows are alone. The search stops at `MAX_REFUSALS`.
-        A refused row may only have come too early, such as a child before its parent. So the refused rows are tried
-        again for as long as one of them succeeds.
+        Without `search`, the first write that is refused is returned as a whole, and nothing more is written.
+
+        A search cuts such a write in halves until the bad rows are alone, and stops at `MAX_REFUSALS`. A refused row
+        may only have come too early, such as a child before its parent. So the refused rows are tried again for as long
+        as one of them succeeds.
         """
         refusals: list[Refusal] = []
         for write in writes:
-            await self._bisect(write, refusals)
+            if search:
+                await self._bisect(write, refusals)
+            elif error := await self._attempt(write):
+                return [Refusal(write, error)]
         while 0 < len(refusals) < MAX_REFUSALS:
             before, refusals = refusals, []
             for refusal in reversed(before):
@@ -293,20 +298,22 @@ class Writer:
             return True
         return not await self._db.rows(f"SELECT 1 FROM {place} LIMIT 1")
 
-    async def _bisect(self, write: Write, refusals: list[Refusal]) -> None:
-        if len(refusals) >= MAX_REFUSALS:
-            return
+    async def _attempt(self, write: Write) -> Permanent | None:
+        """Apply a write completely, or return the database's reason to refuse it."""
         try:
             async with self._db.savepoint():
                 await (self._delete(write) if write.deleted else self._insert(write))
         except Permanent as error:
             if error.code not in ("value", "refused"):
                 raise
-            failure = error
-        else:
+            return error
+        return None
+
+    async def _bisect(self, write: Write, refusals: list[Refusal]) -> None:
+        if len(refusals) >= MAX_REFUSALS or (error := await self._attempt(write)) is None:
             return
         if (count := len(write.records)) == 1:
-            refusals.append(Refusal(write, failure))
+            refusals.append(Refusal(write, error))
         else:
             await self._bisect(write.select(range(count // 2)), refusals)
             await self._bisect(write.select(range(count // 2, count)), refusals)

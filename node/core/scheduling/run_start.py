@@ -41,7 +41,8 @@ def _least(work: LiveTask) -> int:
     spec = work.effective.spec
     if spec.expect.records is not None:
         return spec.expect.records
-    if spec.mode != "full" or all(sink.get("mode") in ADDING for sink in spec.sink):
+    only_adds = all(sink.get("mode") in ADDING and sink.get("gone", "keep") == "keep" for sink in spec.sink)
+    if spec.mode != "full" or only_adds:
         return 0
     packed = work.entry.outcome(work.id.place)  # the outcome of a small first run
     known = (merge.run_fact(run.facts) for run in work.facts.runs.values())

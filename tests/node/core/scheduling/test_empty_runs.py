@@ -94,3 +94,13 @@ def test_a_small_run_tells_what_its_source_left_out() -> None:
     fact = desk.run_fact(task)
     assert fact is not None
     assert (fact.state, fact.totals.drops) == ("succeeded", OUTSIDE)
+
+
+@pytest.mark.parametrize(("gone", "least"), [("keep", 0), ("delete", 1), ("mark", 1)])
+def test_an_empty_run_does_not_delete_the_rows_of_an_upsert(gone: str, least: int) -> None:
+    desk = one_node()
+    sink = {"plugin": "s", "mode": "upsert", "key": ["id"], "gone": gone}
+    (task,) = desk.submit(spec(sink=[sink]))
+    desk.end(desk.one("solo"), written=5)
+    again(desk, task)
+    assert desk.one("solo").least == least
