@@ -56,6 +56,7 @@ class AirbyteSource(CatalogSource):
         entries = self.matching(await self.catalog(), "streams", self.options.streams or ["*"])
         self.fields = {stream.name: stream.fields for stream in map(self.describe, entries)}
         self._whole = {entry["name"] for entry in entries if _sync_mode(entry) == "full_refresh"}
+        self._incomplete: list[str] = []
         self._states: dict[str, Record] = state or {}
         files: Record = {"catalog": {"streams": list(map(_configured, entries))}}
         return self._call("read", files | ({"state": list(state.values())} if state else {}))
@@ -90,8 +91,18 @@ class AirbyteSource(CatalogSource):
                 if name not in self._whole:
                     self._states[name] = {key: value for key, value in state.items() if key != "sourceStats"}
                     return State(self._states)
+            case {"type": "TRACE", "trace": {"stream_status": {"status": "INCOMPLETE"} as status}}:
+                self._incomplete.append(str((status.get("stream_descriptor") or {}).get("name")))
         _report(message, process)
         return None
+
+    def ended(self) -> None:
+        if self._incomplete:
+            raise Retryable(
+                f"{self.options.program} could not read all of the stream {self._incomplete[0]!r}; see the node's log, "
+                "or leave it out of streams",
+                code="program",
+            )
 
 
 def _report(message: Record, process: Process) -> None:

@@ -5,8 +5,9 @@ or `{"url": path and query}`. It is stored in the shard's position, so a shard r
 
 The end. A page without records ends numbered pages, and so does a page that repeats the one before (`"was"` is its
 checksum), because some servers repeat it past the last page. Cursors and URLs end when there is no next one, when
-the next one is the same again, or after EMPTY pages in a row without records. It is an error if the first page says
-that there is more, but not where: a partial result must not look complete.
+the next one is the same again, or after EMPTY pages in a row without records. A partial result must not look
+complete, so it is an error if the pages end although the response says that there is more: with a flag, or with a total
+that the records so far cannot have reached.
 
 Sources that grow. A source may grow between two requests. A numbered page that is not full looks like the last page. If
 the next page has records anyway, new records may have filled the short page meanwhile. So the short page `n` is
@@ -30,11 +31,16 @@ from plugins.api import Permanent
 from plugins.http.fetch import Answer
 from plugins.http.options import Endpoint
 from plugins.http.selector import Selector, is_true
+from plugins.http.template import PAGING
 
 State = dict[str, Any]
 
-EMPTY = 10
-"""The most empty pages in a row that a cursor may lead to. Some servers send them for records that a filter hides."""
+EMPTY = 100
+"""The most empty pages in a row that a cursor may lead to. Some servers send them for records that a filter hides, and
+others hand out new cursors for ever.
+"""
+MAX_EMPTY_PROMISED = 10_000
+"""The same limit for pages which say that there is more. Reaching it is an error."""
 
 ENDS = 20
 """Records at both ends of a page that are compared with the page before. All of them would cost too much."""
@@ -57,7 +63,7 @@ class Paging:
 
     def __init__(self, endpoint: Endpoint) -> None:
         used = endpoint.places
-        self.kind = next((kind for kind in ("page", "offset", "cursor") if kind in used), "url")
+        self.kind = next((kind for kind in PAGING if kind in used), "url")
         self._first = (
             int(used.get(self.kind) or self.kind == "page") if self.kind in ("page", "offset") else 0
         )
@@ -81,7 +87,10 @@ class Paging:
         if self._more is not None and not is_true(self._more.find(answer)):
             return items, None
         if self.kind in ("page", "offset"):
-            return self._numbered(state, items)
+            taken, following = self._numbered(state, items)
+            if following is None:
+                self._check_last_number(state, answer, len(items))
+            return taken, following
         return items, self._linked(state, answer, len(items))
 
     def _numbered(self, state: State, items: list[Any]) -> tuple[list[Any], State | None]:
@@ -110,50 +119,88 @@ class Paging:
             return taken, {"page": at + 1, "short": count, "full": full, "was": mark}
         return taken, {"page": at + 1, "full": count, "was": mark}
 
+    def _check_last_number(self, state: State, answer: Answer, count: int) -> None:
+        """Raises Permanent if a page is empty or repeats the one before, but says that there is more.
+
+        Many servers stop at a fixed depth, such as 10,000 records, and still report the true total.
+        """
+        size = 1 if self.kind == "offset" or not state else state.get("full")
+        passed = state.get(self.kind, self._first) - min(self._first, 1)
+        signs = _signs(answer, "", None if size is None else passed * size)
+        sign = next(
+            (f"{path} = {value}" for path, value in signs if value is True or _is_total(path, value)), None
+        )
+        if self._more is not None:
+            sign = self._read_own_flag(answer)
+        if sign is not None:
+            raise Permanent(
+                f"{answer.request}: the page {'repeats the one before' if count else 'is empty'}, but the response "
+                f"says that there is more ({sign}); ask for less at once, for example with window, or say with the "
+                "option more when the pages end",
+                code="paging",
+            )
+
     def _linked(self, state: State, answer: Answer, count: int) -> State | None:
         found = Selector("link:next").find(answer) if self._next is None else self._next.find(answer)
         near = self._next.path.rpartition(".")[0] if self._next is not None and self._next.plain else ""
         signs = list(_signs(answer, near, count))
         if found is None and self._next is None:
             found = next((value for _, value in signs if _is_url(value)), None)
-        if not found or found == state.get("cursor"):
-            if not state and not found:
-                self._check_whole(answer, signs)
+        flags = {value for _, value in signs if isinstance(value, bool)}
+        promised = self._more is not None or flags == {True}
+        following = (
+            {"cursor": found} if self.kind == "cursor" or not found else {"url": _moved(str(found), answer)}
+        )
+        if not found or following.items() <= state.items():
+            if not state or (promised and (count or not found)):
+                self._check_whole(answer, signs, first=not state)
             return None
-        if any(value is False for _, value in signs):
+        if self._more is None and False in flags:
             return None
         empty = 0 if count else state.get("empty", 0) + 1
-        more = {"empty": empty} if empty else {}
-        if self.kind == "cursor":
-            return None if empty > EMPTY else {"cursor": found, **more}
-        following = _moved(str(found), answer)
-        return None if empty > EMPTY or following == state.get("url") else {"url": following, **more}
+        if empty > MAX_EMPTY_PROMISED:
+            raise Permanent(
+                f"{answer.request}: {MAX_EMPTY_PROMISED:,} empty pages in a row say that there is more; say with the "
+                "option more when the pages end",
+                code="paging",
+            )
+        if empty > EMPTY and not promised:
+            return None
+        return {**following, "empty": empty} if empty else following
 
-    def _check_whole(self, answer: Answer, signs: list[tuple[str, Any]]) -> None:
-        """Raises Permanent if the first page is the last one, but says that there is more."""
-        sign = next((f"{path} = {str(value)[:80]}" for path, value in signs if value), None)
+    def _read_own_flag(self, answer: Answer) -> str | None:
+        """The option `more` as a sign, if it names a flag of the API. An expression is only the task's own guess."""
+        more = self._more
+        return (
+            f"{more.path} = True" if more is not None and more.plain and more.find(answer) is True else None
+        )
+
+    def _check_whole(self, answer: Answer, signs: list[tuple[str, Any]], *, first: bool) -> None:
+        """Raises Permanent if a page names no further page, but says that there is more."""
+        said = (f"{path} = {str(value)[:80]}" for path, value in signs if value is True or (first and value))
+        sign = next(said, None) or self._read_own_flag(answer)
         if sign is None:
             return
         path = self._next.path if self._next is not None else ""
         raise Permanent(
             f"{answer.request}: the response says that there is more ({sign}), but "
             + (
-                f"it has no {path!r}; correct next"
+                f"it has no {'' if first else 'new '}{path!r}; correct next"
                 if path
                 else "not where; set next, or place {page} or {offset}"
             )
-            + '. If the first page is enough, set next = ""',
+            + ('. If the first page is enough, set next = ""' if first else ""),
             code="paging",
         )
 
 
-def _signs(answer: Answer, near: str, count: int) -> Iterator[tuple[str, Any]]:
+def _signs(answer: Answer, near: str, count: int | None) -> Iterator[tuple[str, Any]]:
     """What an answer says about further pages, as (path, value). A total that `count` records reach is left out.
 
-    `near`: the path of the object that has the next page.
+    `near`: the path of the object that has the next page. `count` None: all totals are left out.
     """
     for name in _TOTAL_HEADERS:
-        if (text := answer.headers.get(name, "")).isdigit() and int(text) > count:
+        if count is not None and (text := answer.headers.get(name, "")).isdigit() and int(text) > count:
             yield f"header:{name}", int(text)
     places = [("", answer.document)] + (
         [(f"{near}.", Selector(near).search(answer.document))] if near else []
@@ -174,6 +221,11 @@ def _says_more(name: str, value: Any, count: int | None) -> bool:
     if name in _TOTAL:
         return count is not None and type(value) is int and value > count
     return name in _MORE and isinstance(value, bool)
+
+
+def _is_total(path: str, value: Any) -> bool:
+    """Whether a sign is a total. The other signs that are numbers name the next page."""
+    return type(value) is int and "next" not in path.lower()
 
 
 def _is_url(value: Any) -> bool:

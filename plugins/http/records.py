@@ -8,6 +8,14 @@ from plugins.http.answer import LIMITED, refusal
 from plugins.http.fetch import Answer
 from plugins.http.selector import Selector
 
+_MESSAGE_KEYS = frozenset(
+    {"error", "errors", "message", "Message", "msg", "detail", "errorMessage", "error_message"}
+)
+_STATUS_KEYS = frozenset(
+    {"code", "errorCode", "error_code", "ok", "status", "statusCode", "success", "title", "type"}
+)
+"""The keys of an object that is only a message, such as `{"code": 401, "message": "Session expired"}`."""
+
 
 def items_of(answer: Answer, path: Selector, *, first: bool) -> list[Any]:
     """The items of a page. `first`: no earlier page had any.
@@ -16,7 +24,7 @@ def items_of(answer: Answer, path: Selector, *, first: bool) -> list[Any]:
     """
     document = answer.document
     found = path.search(document)
-    if path.path and not found and _complains(document):
+    if _is_error(document, found, first=first, whole=not path.path):
         raise refusal(answer, "wait" if LIMITED.search(answer.excerpt) else "error")
     if isinstance(found, list):
         return found
@@ -78,6 +86,19 @@ def _names(header: list[Any]) -> list[str]:
     for index, name in enumerate(header, 1):
         names[f"{name}_{index}" if name in names or not name else name] = None
     return list(names)
+
+
+def _is_error(document: Any, records: Any, *, first: bool, whole: bool) -> bool:
+    """Whether a response with a success status is an error message in place of a page.
+
+    `whole`: the task names no path, so the whole document would be taken for a record.
+    """
+    if not isinstance(document, dict):
+        return False
+    if not whole and not records and _complains(document):
+        return True
+    only_words = document.keys() <= _MESSAGE_KEYS | _STATUS_KEYS and any(map(document.get, _MESSAGE_KEYS))
+    return not first and only_words and (whole or records is None)
 
 
 def _complains(document: Any) -> bool:

@@ -3,6 +3,9 @@
 A placeholder is a name from NAMES, with an optional format after a colon. Other text in braces stays as it is,
 because bodies contain braces of their own, for example in GraphQL. If a placeholder has no value, the whole text has no
 value, and the parameter, header or field of the body that holds it is left out.
+
+The format of `{page}`, `{offset}` and `{cursor}` is their first value, as in `{cursor:*}`. All other formats are those
+of times.
 """
 
 import re
@@ -18,6 +21,7 @@ from plugins.formats import EPOCHS, layout
 from plugins.options import nearest
 
 NAMES = ("cursor", "now", "offset", "page", "parent", "record", "records", "since", "token", "until")
+PAGING = ("page", "offset", "cursor")
 Values = Mapping[str, Any]
 """Placeholder -> value. None: it has no value in this request."""
 
@@ -31,6 +35,17 @@ def places(template: Any) -> dict[str, str | None]:
     """The placeholders in a text, or in all texts of a JSON value, with their formats."""
     found = (match for text in _texts(template) for match in _PLACE.finditer(text))
     return {match[1]: match[2] for match in found}
+
+
+def is_time_format(form: str) -> bool:
+    return form in ("epoch", "epoch_ms") or "%" in form
+
+
+def find_unknown_formats(template: Any) -> Iterator[str]:
+    """The placeholders whose format is neither a first value nor the format of a time."""
+    for match in (match for text in _texts(template) for match in _PLACE.finditer(text)):
+        if match[2] and match[1] not in PAGING and not is_time_format(match[2]):
+            yield match[0]
 
 
 def misspelt(template: Any) -> str | None:
@@ -92,6 +107,9 @@ def _joined(template: str, values: Values, escape: Any) -> str | None:
 def _formatted(match: re.Match[str], values: Values) -> Any:
     name, form = match.groups()
     value = values.get(name)
+    if name == "cursor" and form is not None and not is_time_format(form):
+        first = int(form) if re.fullmatch(r"0|-?[1-9][0-9]{0,17}", form) else form
+        return first if value is None else value
     if value is None or form is None or name in ("page", "offset"):  # there the format is the first number
         return value
     key = ordering.parse(value)

@@ -248,6 +248,14 @@ async def test_airbyte_keeps_the_last_state_of_each_stream_with_a_cursor(bridge:
     assert bridge.given["state"] == [state("a", 2), state("b", 1)]
 
 
+async def test_an_airbyte_stream_that_is_incomplete_fails_the_run(bridge: Bridge) -> None:
+    catalog = {"type": "CATALOG", "catalog": {"streams": [{"name": "a"}]}}
+    status = {"stream_descriptor": {"name": "a"}, "status": "INCOMPLETE"}
+    lines = [{"type": "TRACE", "trace": {"type": "STREAM_STATUS", "stream_status": status}}]
+    with pytest.raises(Retryable, match="could not read all of the stream 'a'"):
+        await read(await bridge.make(AirbyteSource, config={"catalog": catalog, "print": lines}))
+
+
 async def test_a_target_gets_a_schema_and_a_part_for_each_commit(bridge: Bridge) -> None:
     sink = await bridge.make(TargetSink, config={"copy": "{part}.out"})
     await sink.open(SinkContext(task="t", run="r", shard="0", key=["id"]))

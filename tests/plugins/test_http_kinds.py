@@ -75,8 +75,11 @@ async def test_cursors_without_end_and_records_end(api: Api) -> None:
     api.handler = always(
         lambda: web.json_response({"items": ITEMS if len(api.asked) == 1 else [], "next": len(api.asked)})
     )
-    assert len(await api.ids(records="items", params={"cursor": "{cursor}"}, next="next")) == 10
-    assert len(api.asked) == 12
+    batches = await api.batches(records="items", params={"cursor": "{cursor}"}, next="next")
+    assert (len(batches[0].records), len(api.asked)) == (10, 102)
+    assert [drop.reason for drop in batches[-1].dropped] == [
+        "the pages after 100 empty ones in a row were not requested"
+    ]
 
 
 @pytest.mark.parametrize(
