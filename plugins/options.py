@@ -7,6 +7,9 @@ sees every error.
 Secrets. A field of type `Secret` accepts only `{secret = NAME}`; `MaybeSecret` accepts plain text as well. Both are a
 `str` for the plugin. `decode` leaves the secret's name in the field. `resolve` puts its value there and is called only
 where the plugin runs.
+
+Options without effect. `Options` may have a method `find_ignored(usage)`, which yields `report_ignored(...)` for each
+option that the plugin would ignore. Only a submit calls it, so a task that an earlier version accepted keeps running.
 """
 
 import difflib
@@ -73,6 +76,28 @@ class OptionProblem(msgspec.Struct, frozen=True, kw_only=True):
     value: Any = None
     allowed: Any = None
     remedy: str | None = None
+
+
+class Usage(msgspec.Struct, frozen=True):
+    """How a task uses a plugin. `mode`: the mode of the task, or for a sink its own mode. `field`: the field of the
+    task's range or cursor, if it has one.
+    """
+
+    mode: str = "full"
+    field: str = ""
+
+
+def report_ignored(field: str, condition: str, alternative: str = "") -> OptionProblem:
+    """The error for an option that has no effect. `field`: its path, such as "auth/user". `alternative`: what the user
+    can do instead of removing it.
+    """
+    remedy = f"remove it, or {alternative}" if alternative else "remove it"
+    return OptionProblem(pointer=f"/{field}", message=f"has no effect {condition}", remedy=remedy)
+
+
+def find_ignored(options: Any, usage: Usage) -> list[OptionProblem]:
+    """The options that the plugin would ignore in this task."""
+    return list(options.find_ignored(usage)) if hasattr(options, "find_ignored") else []
 
 
 class InvalidOption(ValueError):

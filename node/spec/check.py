@@ -17,13 +17,14 @@ from node.schema import NAME, TASK_NAME, NewTask, PlacementSpec, ProblemItem, Ta
 from node.spec.fields import Step, check_fields, step
 from node.spec.isolation import DEFAULT, context_for
 from node.spec.model import SpecContext
-from node.spec.plugins import PluginChecker, split_path
+from node.spec.plugins import PluginChecker, describe_usage, split_path
 from node.spec.problems import InvalidSpec, Problems, escape, kind, shown
 from node.spec.rules import check_rules, require_section
 from node.spec.shape import Shape
 from node.spec.sinks import split_sinks
 from node.spec.units import with_numbers
 from plugins.files.sink import SUFFIXES
+from plugins.options import find_ignored
 from plugins.registry import Registry
 from plugins.tree import matches
 
@@ -55,7 +56,7 @@ class Precedent(msgspec.Struct, frozen=True):
 
     def check(self, text: bytes) -> Checked | None:
         """None if this JSON text needs the full check. Paths, programs and secrets always do."""
-        if (found := self.shape.source_of(text)) is None:
+        if (found := self.shape.source_of(text)) is None or find_ignored(found[1], describe_usage(self.spec)):
             return None
         spec = msgspec.structs.replace(self.spec, source=found[0])
         data = _ENCODER.encode(spec)
@@ -202,7 +203,7 @@ class SpecChecker:
     def _check_plugins(self, spec: TaskSpec, problems: Problems, *, single: bool) -> None:
         placed, plugins = spec.placement != PlacementSpec(), self.plugins_for(spec)
         if not problems.has_error_at("/source"):
-            source = plugins.check_source(spec.source, spec.mode, problems, placed=placed)
+            source = plugins.check_source(spec.source, describe_usage(spec), problems, placed=placed)
             _check_cursor(spec, source, problems)
             _check_sharing(spec, source, problems)
         steps = self._steps(spec, problems, placed=placed)
@@ -226,9 +227,14 @@ class SpecChecker:
 
     def _steps(self, spec: TaskSpec, problems: Problems, *, placed: bool) -> list[Step]:
         """The transforms; none if one has an error."""
-        plugins = self.plugins_for(spec)
+        plugins, usage = self.plugins_for(spec), describe_usage(spec)
         found = [
-            (plugins.check("transform", table, f"/transform/{index}", problems, placed=placed), table)
+            (
+                plugins.check(
+                    "transform", table, f"/transform/{index}", problems, placed=placed, usage=usage
+                ),
+                table,
+            )
             for index, table in enumerate(spec.transform)
         ]
         if problems.has_error_at("/transform"):

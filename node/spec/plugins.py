@@ -12,13 +12,22 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from node.schema import PluginTable
+from node.schema import PluginTable, TaskSpec
 from node.spec.effective import program_of
 from node.spec.isolation import grant_remedy, own_folder, owns_secret
 from node.spec.model import SpecContext
 from node.spec.problems import MASK, Problems, kind, shown
 from plugins.hosts import REMEDY, list_addresses, list_recipients, refusal
-from plugins.options import InvalidOption, OptionErrors, OptionProblem, check_hosts, decode, secrets
+from plugins.options import (
+    InvalidOption,
+    OptionErrors,
+    OptionProblem,
+    Usage,
+    check_hosts,
+    decode,
+    find_ignored,
+    secrets,
+)
 from plugins.registry import Registry, UnknownPlugin, modes_of
 from plugins.tree import of_a_node
 
@@ -66,7 +75,7 @@ class PluginChecker:
         return isinstance(self._context, SpecContext)
 
     def check(
-        self, role: str, table: Any, pointer: str, problems: Problems, *, placed: bool
+        self, role: str, table: Any, pointer: str, problems: Problems, *, placed: bool, usage: Usage
     ) -> type[Any] | None:
         """Check one table. Returns the plugin's class, or None if it is unknown. `role`: source, sink or transform."""
         if problems.full:
@@ -85,28 +94,33 @@ class PluginChecker:
                 _report(problem, pointer, problems)
             return plugin
         _check_addresses(plugin, options, pointer, problems)
+        if not any(map(problems.has_error_at, ("/mode", "/range", "/incremental"))):
+            for problem in find_ignored(options, usage):
+                _report(problem, pointer, problems)
         self._check_secrets(plugin, given, options, pointer, problems)
         self._check_program(program_of(table), f"{pointer}/program", problems)
         self._check_paths(role, plugin, options, pointer, problems, placed=placed)
         return plugin
 
-    def check_source(self, table: Any, mode: str, problems: Problems, *, placed: bool) -> type[Any] | None:
+    def check_source(self, table: Any, usage: Usage, problems: Problems, *, placed: bool) -> type[Any] | None:
         """Like `check`, and also check that the source supports this mode."""
-        plugin = self.check("source", table, "/source", problems, placed=placed)
+        plugin = self.check("source", table, "/source", problems, placed=placed, usage=usage)
         if plugin is None:
             return None
         modes = modes_of("collector", plugin)
-        if mode not in modes and not problems.has_error_at("/mode"):
+        if usage.mode not in modes and not problems.has_error_at("/mode"):
             problems.add(
                 "/mode",
                 f"the source {table['plugin']!r} cannot collect in this mode",
-                value=mode,
+                value=usage.mode,
                 allowed=sorted(modes),
             )
         return plugin
 
     def check_sink(self, table: Any, mode: str, pointer: str, problems: Problems, *, placed: bool) -> None:
-        plugin = self.check("sink", table, pointer, problems, placed=placed)
+        given = table if isinstance(table, dict) else {}
+        usage = Usage(str(given.get("mode") or ("upsert" if given.get("key") else "append")))
+        plugin = self.check("sink", table, pointer, problems, placed=placed, usage=usage)
         if plugin is None:
             return
         _check_sink_keys(plugin, table, pointer, problems, full=mode == "full")
@@ -285,6 +299,11 @@ def _check_addresses(plugin: type[Any], options: Any, pointer: str, problems: Pr
         except InvalidOption as error:
             place = f"{pointer}/url" if getattr(options, "url", None) == address else pointer
             problems.add(place, error.message, value=address, allowed=error.allowed)
+
+
+def describe_usage(spec: TaskSpec) -> Usage:
+    section = spec.range or spec.incremental
+    return Usage(spec.mode, "" if section is None else section.field)
 
 
 def _report(problem: OptionProblem, pointer: str, problems: Problems) -> None:

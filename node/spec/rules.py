@@ -11,7 +11,7 @@ import msgspec
 from node.schema import TaskSpec
 from node.spec.model import SpecContext
 from node.spec.problems import Problems
-from node.spec.schedule import MAX_INTERVAL, check_schedule, zone
+from node.spec.schedule import EVERY, MAX_INTERVAL, check_schedule, zone
 from plugins import ordering
 
 T = TypeVar("T")
@@ -34,7 +34,39 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Pr
         _check_voters(spec, context(), problems)
     if spec.placement.nodes or spec.placement.region is not None:
         _check_placement(spec, context(), problems)
+    _check_ignored(spec, problems)
     drop_defaults(spec)
+
+
+def _check_ignored(spec: TaskSpec, problems: Problems) -> None:
+    """Refuse keys that another key, or the lack of one, leaves without effect."""
+    if spec.schedule is None and not problems.has_error_at("/schedule"):
+        for name in ("timezone", "overlap", "catch_up"):
+            if getattr(spec, name) != _DEFAULTS[name] and not problems.has_error_at(f"/{name}"):
+                problems.add(
+                    f"/{name}", "has no effect without a schedule", remedy=f"add a schedule, or remove {name}"
+                )
+    elif (
+        (spec.schedule or "").startswith(EVERY)
+        and spec.timezone != "UTC"
+        and not problems.has_error_at("/timezone")
+    ):
+        problems.add(
+            "/timezone", "has no effect on an interval", remedy='remove it, or use cron, such as "0 6 * * *"'
+        )
+    if not spec.errors.dead_letters and spec.errors.max not in (0, _DEFAULTS["errors"].max):
+        problems.add(
+            "/errors/max",
+            "has no effect with dead_letters = false, because the first bad record fails the run",
+            remedy="remove one of them",
+        )
+    retry = spec.retry
+    if retry.strategy == "fixed" and retry.delay < retry.max_delay != _DEFAULTS["retry"].max_delay:
+        problems.add(
+            "/retry/max_delay",
+            'has no effect with strategy = "fixed"',
+            remedy="remove it, or choose another strategy",
+        )
 
 
 def _check_voters(spec: TaskSpec, context: SpecContext, problems: Problems) -> None:

@@ -11,7 +11,7 @@ from plugins.api import Batch, Permanent, PluginContext, Record, RecordError, Re
 from plugins.bridges.process import Call, Process
 from plugins.bridges.sink import ProgramSink, ProgramSinkOptions
 from plugins.bridges.source import CatalogOptions, CatalogSource, Row, State, kinds, read, stray
-from plugins.options import InvalidOption, about
+from plugins.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 
 _CONFIG = ("--config", "config.json")
 _OF_VALUE = {
@@ -46,6 +46,10 @@ class TapOptions(CatalogOptions, kw_only=True):
             raise InvalidOption(
                 "catalog", "is none, so no streams can be chosen", remedy="remove streams and metadata"
             )
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+        if self.catalog == "none" and self.catalog_ttl:
+            yield report_ignored("catalog_ttl", 'with catalog = "none"')
 
 
 class TapSource(CatalogSource):

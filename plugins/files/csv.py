@@ -118,6 +118,7 @@ class CsvSinkOptions(FileSinkOptions, kw_only=True, forbid_unknown_fields=True):
     ] = []  # noqa: RUF012 -- msgspec copies it
     delimiter: Annotated[str, about("The character between two fields.", ";")] = ","
     null: Annotated[str, about("The text for null and for missing fields.", "NA")] = ""
+    format = "csv"
 
     def __post_init__(self) -> None:
         super().__post_init__()

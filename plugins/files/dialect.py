@@ -7,14 +7,14 @@ import collections
 import contextlib
 import csv
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, Literal
 
 from plugins.api import Permanent
-from plugins.files.casts import Type
+from plugins.files.casts import DOMAINS, Type
 from plugins.files.charset import is_text
 from plugins.files.source import FileOptions
-from plugins.options import InvalidOption, about
+from plugins.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 
 HEAD = 1 << 16
 """Bytes examined at the start of a file."""
@@ -87,6 +87,14 @@ class CsvOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
             raise InvalidOption(
                 "encoding", "is not known", allowed='the name of an encoding, such as "cp1252" or "utf-16"'
             )
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+        yield from super().find_ignored(usage)
+        if not self.quoted_null and not self.null:
+            yield report_ignored("quoted_null", "without null", 'name the texts that mean null: null = [""]')
+
+    def _parsed_fields(self) -> set[str]:
+        return {name for name, kind in self.types.items() if kind in DOMAINS}
 
     def _check_signs(self) -> None:
         signs = {"delimiter": self.delimiter, "quotechar": self.quotechar, "escape": self.escape}

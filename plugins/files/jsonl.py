@@ -83,6 +83,8 @@ _encoder = msgspec.json.Encoder(decimal_format="number")
 class JsonlSinkOptions(FileSinkOptions, kw_only=True, forbid_unknown_fields=True):
     """The options of every file sink."""
 
+    format = "jsonl"
+
 
 class JsonlSink(FileSink):
     """A folder of JSON Lines files, or a single file."""

@@ -218,6 +218,7 @@ class ParquetSinkOptions(FileSinkOptions, kw_only=True, forbid_unknown_fields=Tr
             {"price": "number", "sold": "date"},
         ),
     ] = {}  # noqa: RUF012 -- msgspec copies it
+    format = "parquet"
 
     def __post_init__(self) -> None:
         super().__post_init__()

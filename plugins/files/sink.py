@@ -30,8 +30,8 @@ import functools
 import re
 import secrets
 import threading
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Annotated, Any, ClassVar
 
 import msgspec
 
@@ -76,7 +76,7 @@ from plugins.files.partitions import Partitions, check_partition
 from plugins.files.parts import Part, relieve
 from plugins.files.store import NewFile, disk_errors
 from plugins.files.verify import find_last_run, list_superseded_parts, verify_published, verify_shards
-from plugins.options import about
+from plugins.options import OptionProblem, Usage, about, report_ignored
 
 SUFFIXES = {
     "csv": (".csv", ".tsv", ".txt"),
@@ -111,10 +111,17 @@ class FileSinkOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     ] = []
 
     s3: S3 | None = None
+    format: ClassVar[str]
 
     def __post_init__(self) -> None:
         check_address(self.path, ("s3",))
         check_partition(self.partition)
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+        if self.s3 is not None and not self.path.startswith("s3://"):
+            yield report_ignored("s3", "unless path begins with s3://")
+        if self.partition and self.path.lower().endswith(SUFFIXES[self.format]):
+            yield report_ignored("partition", "if path names a single file", "name a folder in path")
 
 
 class Owner(msgspec.Struct, kw_only=True):

@@ -52,8 +52,17 @@ from plugins.files.partitions import (
 from plugins.files.places import Packing, Place, Unit, unfinished, unit_of, units
 from plugins.files.shards import Segment, bundles, content_of, fixed, flags_of, nothing_of, parts_of, shard
 from plugins.formats import check_layouts
-from plugins.options import InvalidOption, MaybeSecret, about, check_headers
+from plugins.options import (
+    InvalidOption,
+    MaybeSecret,
+    OptionProblem,
+    Usage,
+    about,
+    check_headers,
+    report_ignored,
+)
 from plugins.selection import Sample, Selection, layout_of, range_slices, selection_of
+from plugins.tree import is_pattern
 
 PART = 32 << 20
 """Bytes of a shard if the run asks for no number of shards: a few seconds of work."""
@@ -125,6 +134,31 @@ class FileOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             codec_by_suffix(self.path.partition("?")[0] if is_url(self.path) else self.path)
         except Unsupported as error:
             raise InvalidOption("path", str(error), allowed=READABLE, remedy=error.remedy) from None
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+        if self.headers and not self.path.startswith(("http://", "https://")):
+            yield report_ignored("headers", "unless path is an http or https URL")
+        if self.s3 is not None and not self.path.startswith("s3://"):
+            yield report_ignored("s3", "unless path begins with s3://")
+        if self.member and not self._may_be_zip():
+            yield report_ignored("member", "unless the file is a zip archive", 'set compression = "zip"')
+        for name in self.formats.keys() - {usage.field} - self._parsed_fields():
+            yield report_ignored(
+                "formats",
+                f"on {name!r}, which is neither converted to a date or a number nor the field of a range or cursor",
+                "convert the field with types and formats in the transform fields",
+            )
+
+    def _may_be_zip(self) -> bool:
+        if self.compression != "auto":
+            return self.compression == "zip"
+        name = self.path.partition("?")[0] if self.path.startswith("http") else self.path
+        suffix = name.rpartition(".")[2]
+        return suffix.lower() == "zip" or is_pattern(suffix)
+
+    def _parsed_fields(self) -> set[str]:
+        """The fields that the source itself converts to dates or numbers."""
+        return set()
 
 
 class Chunk(msgspec.Struct):

@@ -1,6 +1,7 @@
 """Collects text files line by line, such as logs. A pattern may cut each line into fields."""
 
 import re
+from collections.abc import Iterator
 from itertools import filterfalse, repeat
 from typing import Annotated
 
@@ -8,7 +9,7 @@ from plugins.api import Record
 from plugins.files.charset import is_text
 from plugins.files.line_source import LineCollector, LineReader, lines_of
 from plugins.files.source import BATCH, Chunk, FileOptions
-from plugins.options import InvalidOption, about
+from plugins.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 
 
 class LinesOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
@@ -36,6 +37,11 @@ class LinesOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
             raise InvalidOption(
                 "pattern", "has no named group", remedy="name the parts, as in (?P<ip>[0-9.]+)"
             )
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+        yield from super().find_ignored(usage)
+        if self.pattern and self.field != "line":
+            yield report_ignored("field", "with pattern, whose groups name the fields")
 
 
 class TextReader(LineReader):

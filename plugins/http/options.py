@@ -1,5 +1,7 @@
 """The options of the source `http`. They are checked when a task is submitted."""
 
+import itertools
+from collections.abc import Iterator
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -9,8 +11,18 @@ from plugins.formats import check_layouts
 from plugins.http.answer import Rule, check_path
 from plugins.http.body import Format
 from plugins.http.sign_in import Auth
-from plugins.http.template import misspelt, places
-from plugins.options import AnySecret, InvalidOption, MaybeSecret, about, check_headers, check_hosts
+from plugins.http.template import PAGING, find_unknown_formats, misspelt, places
+from plugins.options import (
+    AnySecret,
+    InvalidOption,
+    MaybeSecret,
+    OptionProblem,
+    Usage,
+    about,
+    check_headers,
+    check_hosts,
+    report_ignored,
+)
 
 LARGEST = 1 << 30
 """Bytes of a response. It is held in memory as a whole."""
@@ -161,6 +173,55 @@ class HttpOptions(Endpoint, kw_only=True, forbid_unknown_fields=True):
         if not 0 < self.max_bytes <= LARGEST:
             raise InvalidOption("max_bytes", "is out of bounds", allowed=f"bytes, from 1 to {LARGEST}")
 
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+        if self.auth is not None:
+            yield from self.auth.find_ignored(usage)
+        for depth, endpoint in enumerate(self.endpoints):
+            prefix = f"parent/{depth}/" if isinstance(self.parent, list) else "parent/"
+            for problem in self._find_ignored_in(endpoint, depth, usage):
+                pointer = problem.pointer if endpoint is self else f"/{prefix}{problem.pointer[1:]}"
+                yield msgspec.structs.replace(problem, pointer=pointer)
+        if self.window is not None and self.used.isdisjoint({"since", "until"}):
+            yield report_ignored("window", "unless a request has {since} or {until}", "place them in params")
+        for name in self.formats.keys() - {usage.field}:
+            yield report_ignored(
+                "formats",
+                f"on {name!r}, which is not the field of a range or cursor",
+                "convert the field with types and formats in the transform fields",
+            )
+
+    def _find_ignored_in(self, endpoint: Endpoint, depth: int, usage: Usage) -> Iterator[OptionProblem]:
+        """`depth`: how many parents the endpoint has."""
+        if endpoint.more and endpoint.next == "":
+            yield report_ignored("more", 'with next = "", which reads one page', "remove next")
+        for index, rule in enumerate(endpoint.answers):
+            if rule.after is not None and rule.means not in ("wait", "again"):
+                yield report_ignored(f"answers/{index}/after", f'with means = "{rule.means}"')
+        for field in ("url", "params", "headers", "body", "add"):
+            template = getattr(endpoint, field, None)
+            yield from find_ignored_formats(field, template)
+            for name in places(template):
+                if field == "add" and name in (*PAGING, "token"):
+                    yield report_placeholder(field, name, "it has a value only in a request")
+                elif reason := self._explain_placeholder(name, endpoint, depth, usage):
+                    yield report_placeholder(field, name, reason)
+
+    def _explain_placeholder(self, name: str, endpoint: Endpoint, depth: int, usage: Usage) -> str:
+        """Why a placeholder has no effect; "" if it has one."""
+        if name in ("since", "until") and usage.mode == "full":
+            return 'it has a value only with mode = "incremental" or "range"'
+        if name == "token" and (self.auth is None or self.auth.type == "basic"):
+            return "it needs auth with a type that has a token"
+        if name.startswith("record"):
+            return "it has a value only in the sink http"
+        if len(list(itertools.takewhile("parent".__eq__, name.split(".")))) > depth:
+            return "the request has no such parent"
+        if name in PAGING and endpoint.next == "":
+            return 'next = "" reads only one page'
+        if name == "offset" and "page" in endpoint.places:
+            return "the pages are counted with {page}"
+        return ""
+
     @property
     def endpoints(self) -> list[Endpoint]:
         """All requests in order, the one for the records last."""
@@ -170,6 +231,21 @@ class HttpOptions(Endpoint, kw_only=True, forbid_unknown_fields=True):
     def used(self) -> set[str]:
         """The placeholders in all requests."""
         return {name for endpoint in self.endpoints for name in endpoint.places}
+
+
+def report_placeholder(field: str, name: str, reason: str) -> OptionProblem:
+    message = f"{{{name}}} has no effect here: {reason}"
+    return OptionProblem(pointer=f"/{field}", message=message, remedy="remove it, or write a fixed value")
+
+
+def find_ignored_formats(field: str, template: Any) -> Iterator[OptionProblem]:
+    for placeholder in find_unknown_formats(template):
+        yield OptionProblem(
+            pointer=f"/{field}",
+            message=f"the format in {placeholder} is not the format of a time",
+            allowed='"epoch", "epoch_ms", or a format of strftime such as "%Y-%m-%d"',
+            remedy="correct the format, or leave it out",
+        )
 
 
 def origin(template: str) -> URL | None:

@@ -6,7 +6,7 @@ Other processes and nodes find the token in the cache.
 
 import asyncio
 import base64
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -16,7 +16,18 @@ from plugins.api import Cache, Permanent, PluginContext
 from plugins.http.answer import check_path, judge
 from plugins.http.fetch import Answer, Request
 from plugins.http.selector import Selector
-from plugins.options import AnySecret, InvalidOption, MaybeSecret, Secret, about, check_headers, check_hosts
+from plugins.options import (
+    AnySecret,
+    InvalidOption,
+    MaybeSecret,
+    OptionProblem,
+    Secret,
+    Usage,
+    about,
+    check_headers,
+    check_hosts,
+    report_ignored,
+)
 
 Send = Callable[[Request], Awaitable[Answer]]
 
@@ -32,6 +43,21 @@ _NEEDS = {
     "basic": (),
     "oauth2": ("token_url",),
     "login": ("url",),
+}
+_USES = {
+    "bearer": {"token"},
+    "basic": {"user", "password"},
+    "oauth2": {
+        "token_url",
+        "client_id",
+        "client_secret",
+        "refresh_token",
+        "scope",
+        "headers",
+        "body",
+        "take",
+    },
+    "login": {"url", "headers", "body", "take"},
 }
 
 
@@ -81,6 +107,13 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
                 check_hosts(field, getattr(self, field))
         check_headers(self.headers)
         check_path("take", self.take)
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+        for field in self.__struct_fields__:
+            if field != "type" and field not in _USES[self.type] and getattr(self, field):
+                sends_body = "body" in _USES[self.type] and field in ("user", "password")
+                alternative = "put it into auth.body" if sends_body else "choose another type"
+                yield report_ignored(f"auth/{field}", f'with type = "{self.type}"', alternative)
 
 
 class Grant(msgspec.Struct, frozen=True):

@@ -10,6 +10,7 @@ once; after a crash or a failure only the last ones are sent again.
 import base64
 import hashlib
 import hmac
+from collections.abc import Iterator
 from typing import Annotated, Any
 
 import msgspec
@@ -30,11 +31,20 @@ from plugins.digits import to_json
 from plugins.http.answer import judge
 from plugins.http.client import Client
 from plugins.http.fetch import Request
-from plugins.http.options import check_url
+from plugins.http.options import check_url, find_ignored_formats, report_placeholder
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Auth
 from plugins.http.template import misspelt, place, places
-from plugins.options import AnySecret, InvalidOption, MaybeSecret, Secret, about, check_headers
+from plugins.options import (
+    AnySecret,
+    InvalidOption,
+    MaybeSecret,
+    OptionProblem,
+    Secret,
+    Usage,
+    about,
+    check_headers,
+)
 
 INVALID = frozenset({400, 422})
 """Statuses that refuse a record. If a request has several records, the refused one is unknown."""
@@ -67,6 +77,17 @@ class WebhookOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             raise InvalidOption("body", fault, remedy="use {records}, or {record.name} with batch = 1")
         if self.batch > 1 and any(name.partition(".")[0] == "record" for name in places(self.body)):
             raise InvalidOption("batch", "is above 1, so there is no single {record}", remedy="batch = 1")
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+        if self.auth is not None:
+            yield from self.auth.find_ignored(usage)
+        for field in ("url", "headers", "body"):
+            for name in places(getattr(self, field)):
+                if field != "body" or not name.startswith("record"):
+                    yield report_placeholder(
+                        field, name, "a webhook fills in only {records} and {record.name} in body"
+                    )
+        yield from find_ignored_formats("body", self.body)
 
 
 class WebhookSink:

@@ -9,7 +9,7 @@ records themselves are not checked, because consumers and expiry remove them.
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -29,7 +29,7 @@ from plugins.api import (
 )
 from plugins.digits import to_json
 from plugins.erasure import Erasure
-from plugins.options import InvalidOption, about
+from plugins.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 from plugins.redis.connection import Connection, RedisOptions, explained
 from plugins.redis.values import packed, text, texts
 from plugins.steps import Step, Steps
@@ -65,6 +65,10 @@ class RedisSinkOptions(RedisOptions, kw_only=True):
             raise InvalidOption(
                 "hash", "needs exactly one of hash, list and stream", remedy="give one of the three"
             )
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+        if self.max_length is not None and self.stream is None:
+            yield report_ignored("max_length", "on a hash or a list", "write to a stream")
 
 
 class RedisSink:

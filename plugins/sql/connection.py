@@ -1,12 +1,13 @@
 """The options that the source and the sink share, and the connection that they describe."""
 
+from collections.abc import Iterator
 from typing import Annotated
 
 import msgspec
 
 from plugins.api import PluginContext
 from plugins.net import address_of
-from plugins.options import InvalidOption, Secret, about, needs
+from plugins.options import InvalidOption, OptionProblem, Secret, Usage, about, needs, report_ignored
 from plugins.sql.database import Database
 from plugins.sql.place import EXAMPLES, Access, OpenPassword, Place, Tls, parse
 
@@ -63,6 +64,13 @@ class SqlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             raise InvalidOption("url", str(error), allowed=EXAMPLES) from None
         if place is not None and place.dialect in DRIVERS:
             needs("url", DRIVERS[place.dialect], "sql")
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+        if self.place.dialect == "sqlite":
+            if self.password:
+                yield report_ignored("password", "on an SQLite file")
+            if self.tls != "auto":
+                yield report_ignored("tls", "on an SQLite file")
 
     @property
     def place(self) -> Place:

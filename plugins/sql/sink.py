@@ -11,7 +11,7 @@ same moment; the slower one then checks the table again.
 
 import asyncio
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -31,7 +31,7 @@ from plugins.api import (
     SinkHistory,
 )
 from plugins.erasure import Erasure
-from plugins.options import InvalidOption, about
+from plugins.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 from plugins.sql.columns import Fitter
 from plugins.sql.connection import SqlOptions, connected, paths
 from plugins.sql.database import KIND, KINDS, Database
@@ -95,6 +95,11 @@ class SqlSinkOptions(SqlOptions):
                     allowed=KINDS,
                     remedy="name one of them; only digits may follow in brackets, as in decimal(10,2)",
                 )
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+        yield from super().find_ignored(usage)
+        if self.gone != "keep" and usage.mode != "upsert":
+            yield report_ignored("gone", 'unless the mode of the sink is "upsert"', "give the sink a key")
 
 
 class SqlSink:

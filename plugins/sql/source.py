@@ -16,7 +16,7 @@ import fnmatch
 import functools
 import hashlib
 import re
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -35,7 +35,7 @@ from plugins.api import (
 )
 from plugins.boundary import Note, find_future_limit
 from plugins.files.source import BATCH
-from plugins.options import InvalidOption, about
+from plugins.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 from plugins.sql import relation
 from plugins.sql.choice import INSTANTS
 from plugins.sql.connection import HARMLESS, SqlOptions, connected, paths
@@ -97,6 +97,11 @@ class SqlSourceOptions(SqlOptions):
             raise InvalidOption(
                 "query" if self.query else "table", "contains a NUL character", remedy="remove it"
             )
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+        yield from super().find_ignored(usage)
+        if self.exclude and (self.table is not None or self.query is not None):
+            yield report_ignored("exclude", "with table or query", "collect a whole schema")
 
     @property
     def keys(self) -> list[str]:

@@ -7,7 +7,7 @@ set, and values are converted column by column.
 """
 
 import functools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import compress, product
 from typing import Annotated, Any
 
@@ -16,7 +16,7 @@ import msgspec
 from plugins import formats
 from plugins.api import Batch, Permanent, PluginContext, Record, Rejected
 from plugins.files.casts import Type
-from plugins.options import InvalidOption, Secret, about
+from plugins.options import InvalidOption, OptionProblem, Secret, Usage, about, report_ignored
 from plugins.transforms.conditions import condition
 from plugins.transforms.conversions import KINDS, conversion
 from plugins.transforms.flattening import flat
@@ -98,6 +98,12 @@ class FieldsOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
                 condition(text)
             except ValueError as error:
                 raise InvalidOption("where", f"{text!r}: {error}", allowed='such as "price >= 10"') from None
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+        if self.null and not self.types:
+            yield report_ignored(
+                "null", "without types", 'name its fields there, such as types = { note = "text" }'
+            )
 
     @property
     def conditions(self) -> list[str]:

@@ -1,0 +1,156 @@
+"""A submit refuses each option that would have no effect, and accepts the same option where it has one."""
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from node.spec.check import SpecChecker
+from node.spec.model import SpecContext
+from node.spec.problems import InvalidSpec
+from plugins.options import decode
+from plugins.registry import Registry
+
+REGISTRY = Registry.installed()
+SECRET = {"secret": "KEY"}
+CSV = {"plugin": "csv", "path": "x.csv"}
+HTTP = {"plugin": "http", "url": "https://example.org/"}
+SQLITE = {"plugin": "sql", "path": "x.db", "table": "t"}
+REDIS = {"plugin": "redis", "url": "redis://example.org"}
+DAILY = {"mode": "incremental", "incremental": {"field": "day"}}
+SINCE = {"params": {"from": "{since}"}}
+
+
+def make_checker() -> SpecChecker:
+    return SpecChecker(
+        REGISTRY, SpecContext(roots={"default": True}, nodes=frozenset(), secrets=frozenset({"KEY"}))
+    )
+
+
+def make_task(changes: dict[str, Any]) -> dict[str, Any]:
+    return {"source": CSV, "sink": {"plugin": "discard"}, **changes}
+
+
+def source(table: dict[str, Any], /, **options: Any) -> dict[str, Any]:
+    return {"source": table | options}
+
+
+def sink(table: dict[str, Any], /, **options: Any) -> dict[str, Any]:
+    return {"sink": table | options}
+
+
+CASES: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
+    # the pointer of the error, a task with it, and a change that gives the option an effect
+    ("/overlap", {"overlap": "queue"}, {"schedule": "every 5m"}),
+    ("/catch_up", {"catch_up": "all"}, {"schedule": "every 5m"}),
+    ("/timezone", {"timezone": "Asia/Tokyo"}, {"schedule": "0 9 * * *"}),
+    ("/timezone", {"timezone": "Asia/Tokyo", "schedule": "every 1d"}, {"schedule": "0 9 * * *"}),
+    ("/errors/max", {"errors": {"dead_letters": False, "max": 5}}, {"errors": {"max": 5}}),
+    ("/retry/max_delay", {"retry": {"strategy": "fixed", "max_delay": 9}}, {"retry": {"max_delay": 9}}),
+    (
+        "/source/headers",
+        source(CSV, headers={"A": "b"}),
+        source(CSV, headers={"A": "b"}, path="https://example.org/x"),
+    ),
+    ("/source/s3", source(CSV, s3={}), source(CSV, s3={}, path="s3://b/x.csv")),
+    ("/source/member", source(CSV, member="*"), source(CSV, member="*", path="x.ZIP")),
+    ("/source/formats", source(CSV, formats={"day": "epoch"}), DAILY),
+    (
+        "/source/formats",
+        source(CSV, formats={"a": "epoch"}),
+        source(CSV, formats={"a": "epoch"}, types={"a": "date"}),
+    ),
+    ("/source/quoted_null", source(CSV, quoted_null=False), source(CSV, quoted_null=False, null=[""])),
+    (
+        "/source/field",
+        source(CSV, plugin="lines", field="a", pattern="(?P<b>.)"),
+        source(CSV, plugin="lines", field="a"),
+    ),
+    ("/source/delimiter", source(CSV, plugin="parquet", delimiter=";"), source(CSV, delimiter=";")),
+    ("/source/params", source(HTTP | SINCE), DAILY),
+    ("/source/window", source(HTTP, window="1d") | DAILY, source(HTTP | SINCE, window="1d")),
+    ("/source/formats", source(HTTP, formats={"day": "epoch"}), DAILY),
+    ("/source/params", source(HTTP, params={"a": "{now:iso}"}), source(HTTP, params={"a": "{now:%Y}"})),
+    (
+        "/source/params",
+        source(HTTP, params={"a": "{page}", "b": "{offset}"}),
+        source(HTTP, params={"b": "{offset}"}),
+    ),
+    ("/source/params", source(HTTP, params={"a": "{page}"}, next=""), source(HTTP, params={"a": "{page}"})),
+    (
+        "/source/next",
+        source(HTTP, params={"a": "{cursor:*}"}),
+        source(HTTP, params={"a": "{cursor:*}"}, next="a"),
+    ),
+    ("/source/more", source(HTTP, more="a", next=""), source(HTTP, more="a")),
+    ("/source/add", source(HTTP, add={"a": "{page}"}), source(HTTP, add={"a": "{now}"})),
+    (
+        "/source/add",
+        source(HTTP, add={"a": "{parent.id}"}),
+        source(HTTP, add={"a": "{parent.id}"}, parent={"url": HTTP["url"]}),
+    ),
+    (
+        "/source/body",
+        source(HTTP, body="{token}"),
+        source(HTTP, body="{token}", auth={"type": "bearer", "token": SECRET}),
+    ),
+    ("/source/parent/params", source(HTTP, parent={"url": HTTP["url"], **SINCE}), DAILY),
+    ("/source/parent/0/url", source(HTTP, parent=[{"url": "https://example.org/{parent.id}"}]), source(HTTP)),
+    (
+        "/source/auth/user",
+        source(HTTP, auth={"type": "login", "url": HTTP["url"], "user": "a"}),
+        source(HTTP, auth={"type": "basic", "user": "a"}),
+    ),
+    (
+        "/source/answers/0/after",
+        source(HTTP, answers=[{"status": 404, "means": "nothing", "after": 1}]),
+        source(HTTP, answers=[{"status": 404, "means": "wait", "after": 1}]),
+    ),
+    (
+        "/source/exclude",
+        source(SQLITE, exclude=["a"]),
+        source(SQLITE, exclude=["a"], table=None, schema="main"),
+    ),
+    (
+        "/source/tls",
+        source(SQLITE, tls="on"),
+        source(SQLITE, tls="on", path="", url="postgresql://u@example.org/d"),
+    ),
+    ("/sink/gone", sink(SQLITE, gone="delete"), sink(SQLITE, gone="delete", key=["id"])),
+    ("/sink/partition", sink(CSV, path="o.csv", partition=["a"]), sink(CSV, path="o", partition=["a"])),
+    ("/sink/s3", sink(CSV, path="o", s3={}), sink(CSV, path="s3://b/o", s3={})),
+    ("/sink/max_length", sink(REDIS, list="a", max_length=1), sink(REDIS, stream="a", max_length=1)),
+    (
+        "/sink/url",
+        sink(HTTP, url="https://example.org/{record.id}", batch=1),
+        sink(HTTP, body="{record.id}", batch=1),
+    ),
+    (
+        "/transform/0/null",
+        {"transform": [{"plugin": "fields", "null": ["NA"]}]},
+        {"transform": [{"plugin": "fields", "null": ["NA"], "types": {"a": "text"}}]},
+    ),
+]
+
+
+@pytest.mark.parametrize(("pointer", "ignored", "change"), CASES, ids=[case[0] for case in CASES])
+def test_an_option_without_effect_is_refused(
+    pointer: str, ignored: dict[str, Any], change: dict[str, Any]
+) -> None:
+    with pytest.raises(InvalidSpec) as refusal:
+        make_checker().check_object(make_task(ignored))
+    (problem,) = refusal.value.items
+    assert problem.pointer == pointer
+    assert problem.remedy
+    make_checker().check_object(make_task(ignored | change))
+
+
+def test_a_bulk_submit_checks_each_line() -> None:
+    checker = make_checker()
+    checker.check_line(msgspec.json.encode(make_task(source(HTTP))))
+    with pytest.raises(InvalidSpec):
+        checker.check_line(msgspec.json.encode(make_task(source(HTTP | SINCE))))
+
+
+def test_a_stored_task_with_such_an_option_still_runs() -> None:
+    assert decode(REGISTRY.collector("csv").Options, {"path": "x.csv", "member": "*"}).member == "*"
