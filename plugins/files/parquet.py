@@ -304,6 +304,8 @@ def _fitted(value: Any, kind: str) -> Any:
     if kind == "date32":
         return date.fromisoformat(str(ordering.spell(key))[:10])
     number = key[1]
+    if isinstance(value, Decimal) and value and not number:  # too small for a float
+        raise ValueError
     if kind == "int64" and isinstance(number, float) and not number.is_integer():
         raise ValueError
     return int(number) if kind == "int64" else float(number)

@@ -123,7 +123,7 @@ async def test_a_field_that_comes_late_gets_a_column(tmp_path: Path) -> None:
     assert await read(tmp_path, "x.parquet") == [{**nothing, **row} for row in rows]
 
 
-@pytest.mark.parametrize("value", [1.5, "x", 2**70, [1]])
+@pytest.mark.parametrize("value", [1.5, "x", 2**70, [1], Decimal("1e-400")])
 async def test_a_value_that_does_not_fit_is_refused(tmp_path: Path, value: Any) -> None:
     with pytest.raises(RecordError, match=r"a: .* does not fit into a column of type int64"):
         await collect(tmp_path, ParquetSink, [{"a": value}], path="out", types={"a": "integer"})
