@@ -229,8 +229,7 @@ class App:
             quotas=self.quotas,
             refused=self._refused,
             notices=self._notices,
-            plugins_of=runner.plugins_of,
-            run_trial=runner.run_trial,
+            run_in_worker=runner.run_in_worker,
             plugin_counts=runner.metrics,
             memory=runner.memory,
         )

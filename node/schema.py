@@ -63,6 +63,8 @@ TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partia
 TERMINAL = frozenset({"succeeded", "partial", "failed", "cancelled"})
 NO_NODE = "no node can run it"
 """How the `reason` of a task begins while every node lacks something that the task needs."""
+QUARANTINED = "quarantined"
+"""Begins the reason of a task that was paused because it kept hanging or crashing its worker."""
 SHARD_STATES = ("pending", "leased", "running", "succeeded", "failed", "cancelled")
 
 

@@ -21,7 +21,6 @@ from node.config.setting import Setting
 from node.core.machine import Core
 from node.core.protocol.jobs import Job, Report
 from node.execution.memory import MemoryLimits
-from node.execution.plugins import JobPlugins
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
 from node.membership.membership import Membership
@@ -97,9 +96,8 @@ class Host:
     plugin_counts: Callable[[], Mapping[str, Mapping[str, int]]]
     """Plugin -> what it counts -> the sum since this node started."""
     memory: MemoryLimits
-    plugins_of: Callable[[Job], JobPlugins]
-    """The plugins of a task, for work outside of its runs."""
-    run_trial: Callable[[Job, float], Awaitable[Report]]
+    run_in_worker: Callable[[Job, float], Awaitable[Report]]
+    """Runs a job that belongs to no run, with a time limit in seconds, and returns its last report."""
     quotas: Quotas = dataclasses.field(default_factory=Quotas)
     services: "list[Service]" = dataclasses.field(default_factory=list)
 

@@ -23,7 +23,9 @@ also reads the class attributes below. Only `Options` is required.
               bool, default False. True: the numbers in positions count bytes, records or pages. `collect erase` then
               does not take them for the values of a field
     inline    bool, default False. True: shards may run on the node's event loop, so the plugin must be cheap or
-              purely asynchronous. False: shards run in worker processes
+              purely asynchronous, whatever its options and its input are. A plugin that evaluates expressions,
+              patterns or templates, or parses data from outside, must not be inline, because nothing can interrupt
+              it there. False: shards run in worker processes
     budgeted  bool, default False. True: the collector itself awaits `context.budget` before each request.
               False: the pipeline spends the rate limit, one unit per record
     harmless  frozenset of the options of a collector or transform that affect how it works but not its output, such

@@ -46,6 +46,8 @@ _MONTHS = {
         ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"], start=1
     )
 }
+MAX_LAYOUT = 200
+"""Characters of a layout. The node compiles it when a task is submitted."""
 _COMMA = re.compile(r"[+-]?(?:\d{1,3}(?:[. '\u00a0\u202f]\d{3})+|\d+)(?:,\d+)?", re.ASCII)
 _POINT = re.compile(r"[+-]?(?:\d{1,3}(?:,\d{3})+|\d+)(?:\.\d+)?", re.ASCII)
 _FIRST_DAY = date(1970, 1, 1).toordinal()
@@ -137,6 +139,8 @@ def _read(name: str, value: Any) -> bool:
 @functools.lru_cache(maxsize=256)
 def _pattern(name: str) -> re.Pattern[str]:
     """The expression for a layout in the directives of `strptime`. Raises ValueError."""
+    if len(name) > MAX_LAYOUT:
+        raise ValueError(f"it is longer than {MAX_LAYOUT} characters")
     text, seen = "", set()
     for piece in re.findall(r"%.?|[^%]+", name, re.DOTALL):
         if not piece.startswith("%"):

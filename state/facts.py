@@ -95,11 +95,13 @@ class Outcomes(Fact, frozen=True, array_like=True):
 class Wish(Fact, frozen=True, array_like=True):
     """A user's request for some tasks.
 
-    kind: pause resume cancel priority limits retry-policy replace delete undelete run retry letters normal unusual.
+    kind: pause resume cancel priority limits retry-policy replace delete undelete run retry letters normal unusual
+        abandon.
     indices: the tasks, by index in the batch.
-    arguments: as `control` in `node.services.tasks.router` takes them.
+    arguments: as `control` in `node.services.tasks.router` takes them. A steward that quarantines a task writes a
+        `pause` with the reason in `quarantine`, so older versions see an ordinary pause.
     run: the run that a `run`, `retry` or `letters` wish starts. It is named after the request's key, so a
-        repeated request starts no second run. For `normal` and `unusual`, the run that they refer to.
+        repeated request starts no second run. For `normal`, `unusual` and `abandon`, the run that they refer to.
     """
 
     revision: Number
@@ -183,6 +185,7 @@ class RunFact(Fact, frozen=True, array_like=True):
     published: the finished shards are part of the published result.
     checked: the steward had the sinks checked against the earlier runs, which version 1.0.0 did not.
     sink_generation: set if that check stopped the run: the newest generation in the sink.
+    crashes: how often the task has hung or crashed a worker of its own since its last progress.
     """
 
     token: Token
@@ -203,6 +206,7 @@ class RunFact(Fact, frozen=True, array_like=True):
     streams: dict[str, StreamProfile] = {}
     checked: bool = False
     sink_generation: Number | None = None
+    crashes: Number = 0
 
 
 class PlannedShard(Fact, frozen=True, array_like=True):

@@ -58,6 +58,8 @@ class Desired(msgspec.Struct, frozen=True, kw_only=True):
     updated_ms: int = 0
     paused: bool = False
     paused_by: str = ""
+    quarantine: str = ""
+    """Why the steward has paused the task; "" if it is not quarantined."""
     cancelled_at: int = -1
     deleted: bool = False
     priority: int | None = None
@@ -74,6 +76,8 @@ class Desired(msgspec.Struct, frozen=True, kw_only=True):
     """The revision at which the user set `cursor`. The cursors and notes of earlier runs no longer count."""
     normal: frozenset[str] = frozenset()
     """The runs that the user marked as normal."""
+    abandoned: frozenset[str] = frozenset()
+    """The runs that are cancelled by name. Unlike a cancel of the task, this leaves its schedule in force."""
 
     def cancelled(self, request: Request) -> bool:
         return request.revision <= self.cancelled_at
@@ -131,12 +135,15 @@ def _apply_wish(state: dict[str, Any], requests: dict[str, Request], wish: Wish)
     match wish.kind:
         case "pause":
             state["paused"], state["paused_by"] = True, wish.by
+            state["quarantine"] = str(arguments.get("quarantine") or state.get("quarantine", ""))
         case "resume":
-            state["paused"] = False
+            state["paused"], state["quarantine"] = False, ""
         case "cancel":
             state["cancelled_at"] = max(state["cancelled_at"], wish.revision)
+        case "abandon":
+            state["abandoned"] = state.get("abandoned", frozenset()) | {wish.run}
         case "delete":
-            state["deleted"], state["paused"] = True, False
+            state.update(deleted=True, paused=False, quarantine="")
             state["cancelled_at"] = max(state["cancelled_at"], wish.revision)
         case "undelete":
             state["deleted"] = False

@@ -152,7 +152,8 @@ def silence(
         collect alert silence --tasks 'shop-*' --for 2h --reason "the shop is moving"
 
     Args:
-        rule: Only this rule: failed, late, anomaly, health, plugin, manual, or a rule of your own.
+        rule: Only this rule: failed, quarantined, blocked, stalled, dead_letters, late, anomaly, health, plugin,
+            manual, or a rule of your own.
         tasks: Only tasks with this name; * stands for any text.
         tenant: Only this tenant.
         everything: All alerts.

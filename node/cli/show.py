@@ -11,7 +11,7 @@ from node.causes import causes
 from node.cli.failures import OK, USAGE, Failure, clean
 from node.cli.output import colourful, emit, facts, table
 from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, Ref, Tenant, call, confirm
-from node.schema import NO_NODE, Band, Run, Task, TaskPage
+from node.schema import NO_NODE, QUARANTINED, Band, Run, Task, TaskPage
 from node.spec.units import duration_text
 
 if TYPE_CHECKING:
@@ -271,7 +271,7 @@ def task_line(task: Task) -> dict[str, Any]:
         "records": task.run.records.written if task.run else None,
         "dead letters": task.dead_letters or None,
         "next run": task.next_run_at and f"{task.next_run_at[:16]}Z",
-        "note": NO_NODE if (task.reason or "").startswith(NO_NODE) else None,
+        "note": next(filter((task.reason or "").startswith, (NO_NODE, QUARANTINED)), None),
     }
 
 

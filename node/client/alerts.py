@@ -24,7 +24,8 @@ class AlertExample(msgspec.Struct, frozen=True):
 class AlertGroup(msgspec.Struct, frozen=True, kw_only=True):
     """All problems with the same cause.
 
-    `rule`: failed, late, anomaly, health, plugin, manual, or your own rule. `tenant`: null if it is about the mesh.
+    `rule`: a built-in rule such as failed, or your own rule.
+    `tenant`: null if it is about the mesh.
     `count`: the number of tasks or nodes. `muted`: how many of them are silenced by name. `examples`: at most ten.
     """
 

@@ -17,6 +17,7 @@ from node.core.scheduling.run_start import covered_by, cursor_of
 from node.core.scheduling.task import LiveTask
 from node.core.shard_view import ShardReader
 from node.schema import (
+    QUARANTINED,
     Band,
     Coverage,
     DeadLetterItem,
@@ -86,6 +87,8 @@ class TaskReader:
         request = self.work.next_request()
         started = self._started(request)
         if self.desired.paused and (request is not None or self.work.scheduled):
+            if self.desired.quarantine:
+                return "paused", f"{QUARANTINED}: {self.desired.quarantine}"
             stopping = len(self.live_run.leased()) if self.live_run is not None else 0
             by = f" by {self.desired.paused_by}" if self.desired.paused_by else ""
             more = f"; shards still committing: {stopping}" if stopping else ""

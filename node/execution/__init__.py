@@ -24,7 +24,10 @@ delivery never depends on them.
     plugins          creates and initializes the plugins that a task names
     plugin_context   what a plugin can use: rate limit, counters, named locks
     cache            the node's cache, as the plugins of one tenant see it
-    worker_pool      starts, feeds and stops worker processes
+    worker_pool      assigns jobs to worker processes, and shares the workers between tenants
+    worker_process   the node's end of one worker process
+    watchdog         when a worker must be killed because it hangs or ignores a stop
+    suspects         which tasks must run alone after a worker has hung or crashed
     memory           which workers use too much memory
     worker           the main program of a worker process
     worker_protocol  the messages between a node and its workers

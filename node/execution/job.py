@@ -1,7 +1,8 @@
 """Carries out one job of any kind, and turns exceptions into error codes.
 
 Kinds: "plan" splits a run into shards, "shard" runs one of them, "publish" publishes a finished run, and
-"solo" runs the only shard of a task and publishes it. "try" reads the first records, and belongs to no run.
+"solo" runs the only shard of a task and publishes it. "try" reads the first records, and "erase" deletes records
+from a sink; they belong to no run.
 `failure` turns any exception into a code, a message without secrets, and whether to try again.
 """
 
@@ -34,6 +35,7 @@ from plugins.api import (
     ShardPlan,
     Sink,
 )
+from plugins.erasure import Erasure
 
 LONGEST_MESSAGE = 1000
 """Characters of an error text that are kept, because every replica stores it."""
@@ -146,6 +148,8 @@ class JobRun:
             case "try":
                 self._step = f"source {self.plugins.source}"
                 return {"state": "done", "notes": msgspec.to_builtins(await short_sample(self.plugins))}
+            case "erase":
+                return {"state": "done", "notes": await self._erase()}
             case kind:
                 raise Permanent(
                     f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind"
@@ -164,6 +168,25 @@ class JobRun:
                     await collector.warm()
             finally:
                 await collector.shutdown()
+
+    async def _erase(self) -> dict[str, Any]:
+        """Delete records from one sink. The job's `notes` hold its index and the erasure.
+
+        Returns the number of `records`, and as `remains` the places in which the sink's state still has a value.
+        """
+        index = self.job.notes["sink"]
+        self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
+        sink = await self.plugins.sink(index)
+        try:
+            if not hasattr(sink, "erase"):
+                raise Permanent("it cannot delete records; delete them where it has sent them", code="plugin")
+            erasure = msgspec.convert(self.job.notes["erasure"], Erasure)
+            records, remains = int(await sink.erase(erasure)), []
+            if erasure.values and hasattr(sink, "find_remains"):
+                remains = await sink.find_remains(erasure)
+            return {"records": records, "remains": remains}
+        finally:
+            await sink.shutdown()
 
     async def _plan(self) -> dict[str, Any]:
         self._step = f"source {self.plugins.source}"

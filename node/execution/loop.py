@@ -39,7 +39,7 @@ class Control:
     other. `shielded`: set by the job while it must not be interrupted; it checks `stop_reason` afterwards.
     """
 
-    __slots__ = ("_closing", "_task", "_waiting", "_woken", "shielded", "stop_reason")
+    __slots__ = ("_closing", "_interrupted", "_task", "_waiting", "_woken", "shielded", "stop_reason")
 
     def __init__(self) -> None:
         self.stop_reason: StopReason | None = None
@@ -48,6 +48,7 @@ class Control:
         self._waiting = False
         self._woken = False
         self._closing = False
+        self._interrupted = False
 
     def begin(self, task: "asyncio.Task[None] | None" = None) -> None:
         """Name the asyncio task that runs the job (None: the current task)."""
@@ -60,6 +61,13 @@ class Control:
     @property
     def waiting(self) -> bool:
         return self._waiting
+
+    @property
+    def committing(self) -> bool:
+        """Whether the job must stop, but is still entitled to finish a write or a commit."""
+        if self.stop_reason is None:
+            return False
+        return self.shielded or (self.stop_reason is not StopReason.STOP and not self._interrupted)
 
     def request_stop(self, reason: StopReason) -> None:
         if self.stop_reason is None or reason is StopReason.STOP:
@@ -111,6 +119,7 @@ class Control:
         if task is None or self._closing or self.shielded or task is asyncio.current_task():
             return
         if anywhere or self._waiting:
+            self._interrupted = self.stop_reason is not None
             task.cancel()
 
 

@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 
 from node.core.protocol.jobs import Job
 from node.execution.shared_rate import rate_name
+from node.execution.watchdog import Verdict
 from node.schema import TaskSpec
 
 PER_WORKER = 512 << 20
@@ -58,7 +59,7 @@ class MemoryLimits:
         shares = (limit // PER_WORKER for scope, limit in self.limits.items() if _covers(scope, scopes))
         return max(1, min([most, *shares]))
 
-    def check(self, workers: Sequence[tuple[Scopes, int]]) -> Iterator[tuple[int, str]]:
+    def check(self, workers: Sequence[tuple[Scopes, int]]) -> Iterator[tuple[int, Verdict]]:
         """Takes each worker's scopes and memory use. Yields the index of each worker to kill, and the reason."""
         sizes = {index: size for index, (_, size) in enumerate(workers)}
         self.largest, self.used = max(sizes.values(), default=0), {}
@@ -66,13 +67,14 @@ class MemoryLimits:
             if self.of_worker is not None and size > self.of_worker:
                 del sizes[index]
                 remedy = "worker_memory in node.toml or in `collect config`"
-                yield index, _reason("resources.worker_memory", self.of_worker, remedy)
+                yield index, Verdict(_reason("resources.worker_memory", self.of_worker, remedy), "crash")
         for scope, most in sorted(self.limits.items(), key=lambda item: item[1]):
             within = [index for index in sizes if _covers(scope, workers[index][0])]
             self.used[scope] = sum(sizes[index] for index in within)
             if self.used[scope] > most:
-                del sizes[index := max(within, key=sizes.__getitem__)]
-                yield index, _reason(scope.setting, most, "that limit with `collect config set`")
+                size = sizes.pop(index := max(within, key=sizes.__getitem__))
+                reason = _reason(scope.setting, most, "that limit with `collect config set`")
+                yield index, Verdict(reason, "crash" if size > most else "memory")
 
 
 def _covers(scope: Scope, scopes: Scopes) -> bool:

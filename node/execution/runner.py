@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from node.core.protocol.jobs import Bundle, BundleReport, Job, JobKey, Report
+from node.core.protocol.jobs import UNLEASED, Bundle, BundleReport, Job, JobKey, Report
 from node.execution.bundle import BundleProgress, BundleRun, is_simple
 from node.execution.bundle_queue import BundleQueue
 from node.execution.isolation import Sandboxes
@@ -27,10 +27,11 @@ from node.execution.plugin_context import Ask, AskLock, Tally
 from node.execution.plugins import Cadence, JobPlugins, PluginHost, Registry, decode
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
-from node.execution.worker_pool import Pool, Worker
+from node.execution.worker_pool import Pool
+from node.execution.worker_process import Worker
 from node.execution.worker_protocol import Setup
 from node.schema import TenantPolicy
-from plugins.api import Program
+from plugins.api import Program, Retryable
 from plugins.http.session import Web
 from plugins.net import NetworkRules
 
@@ -115,7 +116,7 @@ class Runner:
         self._numbers = itertools.count()
         self._prompt: set[tuple[str, ...]] = set()
         """Sources and sinks that have run a job together without waiting."""
-        self._trials: dict[JobKey, asyncio.Queue[Report]] = {}
+        self._unleased: dict[JobKey, asyncio.Queue[Report]] = {}
         self._ended: asyncio.Event | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
@@ -228,20 +229,22 @@ class Runner:
         """The process ids of the workers."""
         return self._pool.processes()
 
-    def plugins_of(self, job: Job) -> JobPlugins:
-        return JobPlugins(self._with_policy(job), self._host)
+    async def run_in_worker(self, job: Job, seconds: float) -> Report:
+        """Run an `UNLEASED` job in a worker, which is killed after `seconds`. The core is not informed.
 
-    async def run_trial(self, job: Job, seconds: float) -> Report:
-        """Run a job of the kind "try" in a worker, which is killed after `seconds`. The core is not informed."""
-        reports = self._trials[job.key] = asyncio.Queue()
+        The job may also wait that long for a worker. If the caller is cancelled, the job is stopped.
+        """
+        reports = self._unleased[job.key] = asyncio.Queue()
         try:
             scopes = self.memory.scopes(job, decode(job.spec))
             self._pool.submit(self._with_policy(job), timeout=seconds, scopes=scopes)
-            return await reports.get()
-        except OSError as error:
-            return refusal(job, error)
+            async with asyncio.timeout(2 * seconds):
+                return await reports.get()
+        except TimeoutError:
+            return refusal(job, Retryable("all worker processes are busy; try again", code="timeout"))
         finally:
-            del self._trials[job.key]
+            self._pool.stop(job.key, drain=False)
+            del self._unleased[job.key]
 
     async def start(self) -> None:
         """Start the timer that checks deadlines. Worker processes start on first use."""
@@ -296,16 +299,16 @@ class Runner:
         try:
             plugins = JobPlugins(job, self._host)
             scopes = self.memory.scopes(job, plugins.spec) if self.memory.limits else ()
-            if not scopes and self._is_inline(plugins):
+            if not scopes and job.key.task not in self._pool.suspects.records and self._is_inline(plugins):
                 entry.job_run = JobRun(plugins, self._host, self._on_job_report)
             else:
                 timeout = plugins.spec.limits.timeout
+                entry.pooled = True
                 self._pool.submit(
                     job, timeout=None if timeout is None else timeout + 2 * GRACE, scopes=scopes
                 )
-                entry.pooled = True
                 if plugins.spec.schedule is not None:
-                    self._pool.keep_warm()
+                    self._pool.keep_warm(job.tenant)
         except Exception as error:  # noqa: BLE001 -- the job fails, the runner continues
             self._on_job_report(refusal(job, error))
             return
@@ -317,18 +320,17 @@ class Runner:
     def _together(self, bundle: Bundle) -> _BundleEntry | None:
         """The entry for running the bundle as a whole, or None if its members must run one by one."""
         with contextlib.suppress(Exception):  # each job reports the error
-            plugins = self.plugins_of(bundle.first)
-            if plugins.names in self._prompt and is_simple(plugins, self._host):
-                return _BundleEntry(
-                    bundle, set(bundle.specs), plugins.names, self._place(plugins, len(bundle.specs))
-                )
+            plugins = JobPlugins(self._with_policy(bundle.first), self._host)
+            simple = plugins.names in self._prompt and is_simple(plugins, self._host)
+            if simple and (place := self._place(plugins, len(bundle.specs))) is not None:
+                return _BundleEntry(bundle, set(bundle.specs), plugins.names, place)
         return None
 
-    def _place(self, plugins: JobPlugins, members: int) -> BundleQueue | Worker:
+    def _place(self, plugins: JobPlugins, members: int) -> BundleQueue | Worker | None:
         scopes = self.memory.scopes(plugins.job, plugins.spec)
         if scopes or not self._is_inline(plugins):
-            return self._pool.choose(scopes)
-        spare = self._pool.spare(members) if members >= LARGE_BUNDLE else None
+            return self._pool.choose(plugins.job.tenant, scopes)
+        spare = self._pool.spare(plugins.job.tenant, members) if members >= LARGE_BUNDLE else None
         return spare or self._queue
 
     def _on_progress(self, progress: BundleProgress) -> None:
@@ -379,9 +381,9 @@ class Runner:
             self._pool.stop(entry.job.key, drain=reason is StopReason.DRAIN)
 
     def _on_job_report(self, report: Report) -> None:
-        if report.key.kind == "try":
-            if report.key in self._trials:
-                self._trials[report.key].put_nowait(report)
+        if report.key.kind in UNLEASED:
+            if report.key in self._unleased:
+                self._unleased[report.key].put_nowait(report)
             return
         successor = self._end(report.key) if report.state != "progress" else None
         self._on_report(report)

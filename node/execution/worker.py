@@ -33,6 +33,7 @@ from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets, clean
 from node.execution.worker_protocol import (
     Frames,
+    Heartbeat,
     JobReported,
     Message,
     PluginCounted,
@@ -139,6 +140,8 @@ class Link(asyncio.Protocol):
 
     def _report(self, report: Report) -> None:
         ended = None if report.state == "progress" else self._job_runs.pop(report.key, None)
+        if ended:
+            self._send_counts()  # the worker may be replaced before its next tick
         self._send(JobReported(report, ended.plugins.names if ended and ended.prompt else ()))
 
     def _report_bundle(self, progress: BundleProgress) -> None:
@@ -158,9 +161,13 @@ class Link(asyncio.Protocol):
         now = time.monotonic()
         for job_run in list(self._job_runs.values()):
             job_run.tick(now)
+        self._send(Heartbeat([key for key, run in self._job_runs.items() if run.control.committing]))
+        self._send_counts()
+        asyncio.get_running_loop().call_later(TICK, self._tick)
+
+    def _send_counts(self) -> None:
         if counts := self._tally.drain():
             self._send(PluginCounted(counts))
-        asyncio.get_running_loop().call_later(TICK, self._tick)
 
     def _make_host(self, setup: Setup) -> PluginHost:
         rules = NetworkRules(**setup.network)

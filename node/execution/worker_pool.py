@@ -1,46 +1,37 @@
-"""Starts worker processes on first use, sends them jobs, replaces dead ones and stops idle ones.
+"""Assigns jobs to worker processes, shares the workers between tenants, and continues the jobs of dead workers.
 
-A worker is a fresh interpreter at the other end of a socket pair. It is spawned, not forked, because the node
-has threads. It exits when the socket closes, and the kernel kills it when its node dies. Each job goes to the
-worker with the fewest jobs. A new worker starts while all are busy and there are fewer than `size`.
-A bundle counts as one job. Jobs under a limit of `memory` get additional workers of their own.
+Invariants: a worker serves one tenant for its whole life, and there are at most `size` workers. Jobs under a limit of
+`memory` form a group with additional workers of its own, to which the same rules apply.
+
+A job goes to the worker of its tenant that has the fewest jobs. A bundle counts as one job. A new worker starts while
+all are busy and there is room. Without room, an idle worker of another tenant is replaced. If there is none, a job that
+no worker can take waits, and the pool drains a busy worker for it: its jobs commit and report "stopped", so that their
+steward leases them again without counting an attempt. A tenant gives up its surplus workers first. If there are more
+tenants than workers, they take turns.
+
+If a worker hangs or crashes while it serves several tasks, their jobs report "stopped" too, and the tasks become
+`suspects`. Only a task that had the worker to itself is blamed.
 """
 
 import asyncio
 import contextlib
 import os
-import signal
-import socket
-import subprocess
-import sys
+from collections import Counter
 from collections.abc import Callable
-from typing import cast
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
-import msgspec
-import psutil
+from msgspec.structs import replace
 
-from node.core.protocol.jobs import Bundle, Job, JobKey, Report
+from node.core.protocol.jobs import WORKER_DIED, Job, JobKey, Report
 from node.execution.bundle import BundleProgress
-from node.execution.loop import StopReason
+from node.execution.job import refusal
 from node.execution.memory import MemoryLimits, Scopes
 from node.execution.plugin_context import Ask, AskLock, Tally
-from node.execution.worker_protocol import (
-    Frames,
-    JobReported,
-    Message,
-    PluginCounted,
-    PluginLogged,
-    Question,
-    Ready,
-    Reply,
-    SetRate,
-    Setup,
-    StartBundle,
-    StartJob,
-    StopJob,
-    answer,
-    frame,
-)
+from node.execution.suspects import Suspects, task_of
+from node.execution.watchdog import MAX_STEP, Verdict
+from node.execution.worker_process import Worker, WorkerOwner
+from node.execution.worker_protocol import SetRate, Setup
 
 IDLE = 60.0
 """Seconds without a job after which a worker exits. A longer time ties up memory; a shorter one means more starts
@@ -48,20 +39,55 @@ IDLE = 60.0
 """
 
 WARM = 3900.0
-"""Seconds for which one worker stays after a job of a scheduled task. An hourly run then finds its plugins loaded."""
+"""Seconds for which one worker of a tenant stays after a job of a scheduled task, unless its place is needed. An hourly
+run then finds its plugins loaded.
+"""
 
 WORTH_A_WORKER = 20_000
 """Running this many bundle members costs about as much as starting a worker."""
 
-EXIT_TIMEOUT = 5.0
-"""Seconds that a worker gets to exit by itself after its socket was closed."""
+LINGER = 0.2
+"""Seconds for which an idle worker is kept from other tenants, because the next step of its run may be on its way."""
+
+LINGER_IF_SERVED = 5.0
+"""The same, if the other tenant already has a worker that can take the job."""
+
+DRAIN_AFTER = 1.0
+"""Seconds for which a job waits before a busy worker is drained for it. Most jobs end sooner by themselves."""
+
+TIME_SLICE = 10.0
+"""Seconds for which a tenant keeps its last worker while others wait. It doubles each time that a job is interrupted
+before it has committed anything, so that a long step is completed eventually.
+"""
+
+UNRESPONSIVE_SLICE = 90.0
+"""The same for a worker that does not respond. Draining it means killing it, so the watchdog gets to judge it first."""
+
+MAX_IDLE_CPU = 1.0
+"""Seconds of CPU time after which a worker without jobs is killed: a job has left a busy thread behind."""
+
+
+class _QueueKey(NamedTuple):
+    """`alone`: the jobs are suspects. They need an empty worker, and must not hold up the tenant's other jobs."""
+
+    tenant: str
+    scopes: Scopes
+    alone: bool
+
+
+@dataclass(slots=True)
+class _Queue:
+    """Jobs that wait for a worker, each with its timeout. `since`: when the first of them became the next in line."""
+
+    since: float
+    jobs: dict[JobKey, tuple[Job, float | None]] = field(default_factory=dict)
 
 
 class Pool:
     """The workers of one node.
 
-    `emit` receives the reports of all workers. If a worker dies, its jobs fail with code "worker-died" and
-    are retried, and the members of its bundles leave them. `on_prompt` receives `JobReported.prompt`.
+    `emit` receives the reports of all jobs. The members of a dead worker's bundles leave them. `on_prompt` receives
+    `JobReported.prompt`.
     """
 
     def __init__(
@@ -78,34 +104,54 @@ class Pool:
         locks: AskLock | None = None,
         ask: Ask | None = None,
     ) -> None:
-        self._setup = setup
-        self._size = size
-        self._warm_until = 0.0
-        self._memory = memory
-        self.emit, self.on_progress, self.on_prompt = emit, on_progress, on_prompt
+        self._size, self._memory = size, memory
+        self._emit, self._on_progress, self._log = emit, on_progress, log
+        self._owner = WorkerOwner(
+            setup=setup,
+            emit=self._on_report,
+            on_progress=on_progress,
+            on_prompt=on_prompt,
+            on_idle=self._on_idle,
+            on_exit=self._on_exit,
+            log=log,
+            tally=tally,
+            parts={"locks": locks, "services": ask},
+        )
+        self.suspects = Suspects()
+        self._workers: list[Worker] = []
+        """All workers that are not reaped yet."""
+        self._queues: dict[_QueueKey, _Queue] = {}
+        self._warm_until: dict[str, float] = {}
+        self._interrupted: dict[JobKey, tuple[int, object, float]] = {}
+        """Job -> how often it was drained in a row at the same position, that position, and when last."""
         self._unserved = 0
         """Members of bundles for which `spare` has found no idle worker."""
-        self.log = log
-        self.tally = tally
-        self.parts = {"locks": locks, "services": ask}
-        self._workers: list[Worker] = []
-        self._leaving: list[Worker] = []
-        """Workers that are exiting or dead, and not reaped yet."""
+        self._last_tick: float | None = None
 
     def submit(self, job: Job, *, timeout: float | None = None, scopes: Scopes = ()) -> None:
-        """Send the job to a worker. Raises OSError if a worker cannot be started.
+        """Send the job to a worker, as soon as one can take it.
 
-        `timeout`: seconds after which the job should have ended. If it has not, its worker is
-        killed: a plugin may be stuck without ever awaiting.
+        `timeout`: seconds after its start at which the job should have ended. If it has not, its worker is killed: a
+        plugin may be stuck without ever awaiting.
         """
-        self.choose(scopes).start(job, timeout)
+        where = _QueueKey(job.tenant, scopes, alone=self.suspects.probation(task_of(job.key)) > 0)
+        self._queues.setdefault(where, _Queue(_now())).jobs[job.key] = job, timeout
+        self._dispatch()
+        if job.key.kind == "warm" and self._withdraw(job.key):  # it is not worth interrupting other jobs
+            self._emit(_stopped(job))
 
-    def spare(self, members: int) -> "Worker | None":
+    def choose(self, tenant: str, scopes: Scopes = ()) -> Worker | None:
+        """The worker for the tenant's next bundle, or None if it has to wait. Raises OSError if none can be started."""
+        return None if self._queues else self._find_worker(tenant, scopes)
+
+    def spare(self, tenant: str, members: int) -> Worker | None:
         """A ready worker that runs only bundles, or None. For a bundle that could also run on the event loop.
 
         If many members find no idle worker, another one starts. One core is left to the node itself.
         """
-        free = [worker for worker in self._workers if worker.ready and not worker.jobs and not worker.scopes]
+        if self._queues:
+            return None
+        free = [worker for worker in self._available(tenant, ()) if worker.ready and not worker.jobs]
         best = min(free, key=lambda worker: worker.load, default=None)
         most = min(self._memory.workers((), self._size), (os.cpu_count() or 1) - 1)
         if (best is None or best.load) and len(self._workers) < most:
@@ -113,270 +159,258 @@ class Pool:
             if self._unserved >= WORTH_A_WORKER:
                 self._unserved = 0
                 with contextlib.suppress(OSError):  # the event loop keeps doing the work
-                    self._workers.append(Worker(self, self._setup))
+                    self._workers.append(Worker(self._owner, tenant))
         return best
 
-    def keep_warm(self) -> None:
-        """More jobs will come, so keep one idle worker."""
-        self._warm_until = asyncio.get_running_loop().time() + WARM
+    def keep_warm(self, tenant: str) -> None:
+        """More jobs of the tenant will come, so keep one idle worker."""
+        self._warm_until[tenant] = _now() + WARM
 
     def stop(self, key: JobKey, *, drain: bool) -> None:
+        """Stop the job. Its worker is killed if it ignores that. Unknown keys are ignored."""
+        if job := self._withdraw(key):
+            self._emit(_stopped(job))
         for worker in self._workers:
             if key in worker.jobs:
-                worker.send(StopJob(key, drain))
+                worker.stop_job(key, drain=drain)
 
     def pace(self, key: JobKey, rate: float) -> None:
+        for queue in self._queues.values():
+            if key in queue.jobs:
+                job, timeout = queue.jobs[key]
+                queue.jobs[key] = replace(job, rate=rate), timeout
         for worker in self._workers:
             if key in worker.jobs:
                 worker.send(SetRate(key, rate))
 
     def tick(self, now: float) -> None:
-        """Stop workers that have been idle for long. Kill those that are stuck or use too much memory. `now`: the
-        time of the event loop.
+        """Kill the workers that hang or use too much memory, stop idle ones, and make room for waiting jobs.
+
+        `now`: the time of the event loop.
         """
-        for worker in self._workers:
-            worker.kill_if_stuck(now)
-        for index, cause in self._memory.check(
-            [(worker.scopes, worker.memory()) for worker in self._workers]
-        ):
-            self._workers[index].kill(cause)
-        spare = self._workers[1:] if now < self._warm_until else self._workers
-        for worker in [w for w in spare if not w.load and now - w.idle_since > IDLE]:
-            self.dismiss(worker)
-            worker.hang_up()
+        elapsed = max(0.0, min(MAX_STEP, now - (self._last_tick or now)))
+        self._last_tick = now
+        if not self._workers:
+            return
+        for worker in self._live():
+            worker.check(elapsed)
+            self._count_probation(worker, elapsed)
+        live = self._live()
+        for index, verdict in self._memory.check([(worker.scopes, worker.memory) for worker in live]):
+            live[index].kill(verdict)
+        self._stop_idle_workers(now)
+        self.suspects.expire(now)
+        self._interrupted = {key: last for key, last in self._interrupted.items() if now - last[2] < 86_400}
+        self._dispatch()
+        for where, queue in self._in_turn():
+            self._drain_for(where, waited=now - queue.since, now=now)
 
     def processes(self) -> list[int]:
         """The process ids of the workers."""
-        return [worker.pid for worker in self._workers]
+        return [worker.pid for worker in self._live()]
 
     async def close(self) -> None:
         """Stop all workers at once. Uncommitted rows are discarded, and their jobs send no more reports."""
-        for worker in list(self._workers):
+        self._queues.clear()
+        for worker in self._workers:
             worker.jobs.clear()
             worker.bundles.clear()
-            self.dismiss(worker)
             worker.hang_up()
-        await asyncio.gather(*(worker.gone for worker in self._leaving))
+        await asyncio.gather(*(worker.gone for worker in self._workers))
 
-    def dismiss(self, worker: "Worker") -> None:
-        """Give the worker no more jobs."""
-        if worker in self._workers:
-            self._workers.remove(worker)
-            self._leaving.append(worker)
+    # ---- assigning jobs
 
-    def reaped(self, worker: "Worker") -> None:
-        self._leaving.remove(worker)
+    def _live(self) -> list[Worker]:
+        return [worker for worker in self._workers if not worker.leaving]
 
-    def choose(self, scopes: Scopes = ()) -> "Worker":
-        """The worker for the next job. Raises OSError if it cannot be started."""
-        alike = [worker for worker in self._workers if worker.scopes == scopes]
-        best = min(alike, key=lambda worker: worker.load, default=None)
-        if best is None or (best.load and len(alike) < self._memory.workers(scopes, self._size)):
-            best = Worker(self, self._setup, scopes)
-            self._workers.append(best)
-        return best
+    def _available(self, tenant: str, scopes: Scopes, suspect: str = "") -> list[Worker]:
+        """The workers that can take a job now. `suspect`: the job's task, if it must run alone."""
+        return [
+            worker
+            for worker in self._live()
+            if (worker.tenant, worker.scopes) == (tenant, scopes)
+            and not (worker.draining or worker.unresponsive)
+            and (worker.reserved_for == suspect or not worker.load)
+        ]
 
+    def _count_workers(self, scopes: Scopes) -> Counter[str]:
+        """Tenant -> the number of its busy workers in this group."""
+        return Counter(worker.tenant for worker in self._live() if worker.scopes == scopes and worker.load)
 
-class Worker(asyncio.Protocol):
-    """One worker process. `jobs`: the jobs that it runs, each with its latest report."""
-
-    def __init__(self, pool: Pool, setup: Setup, scopes: Scopes = ()) -> None:
-        loop = asyncio.get_running_loop()
-        self._pool, self.scopes = pool, scopes
-        self._frames = Frames()
-        self._transport: asyncio.Transport | None = None
-        self._unsent = [frame(setup)]
-        self._hung_up = False
-        self._cause = ""
-        """Why the node has killed it."""
-        self.jobs: dict[JobKey, Report] = {}
-        self.bundles: dict[int, set[JobKey]] = {}
-        """Bundle number -> its members that are not yet done and have not left."""
-        self.ready = False
-        self._questions: set[asyncio.Task[Reply]] = set()
-        self._deadlines: dict[JobKey, float] = {}
-        self.idle_since = loop.time()
-        ours, theirs = socket.socketpair()
-        ours.setblocking(False)
-        with theirs:
-            try:
-                self._process = _spawn(theirs)
-            except OSError:
-                ours.close()
-                raise
-        self._connecting = loop.create_task(self._connect(ours))
-        self.gone: asyncio.Future[None] = loop.create_future()
-        """Done when the process has exited and was reaped."""
-
-    @property
-    def pid(self) -> int:
-        return self._process.pid
-
-    @property
-    def load(self) -> int:
-        return len(self.jobs) + len(self.bundles)
-
-    def start_bundle(self, number: int, bundle: Bundle) -> None:
-        self.bundles[number] = set(bundle.specs)
-        self.send(StartBundle(number, bundle))
-
-    def stop_member(self, key: JobKey, reason: StopReason) -> None:
-        self.send(StopJob(key, reason is StopReason.DRAIN))
-
-    def start(self, job: Job, timeout: float | None) -> None:
-        if timeout is not None:
-            self._deadlines[job.key] = asyncio.get_running_loop().time() + timeout
-        self.jobs[job.key] = Report(
-            key=job.key, state="progress", token=job.token, attempt=job.attempt, position=job.resume
+    def _in_turn(self) -> list[tuple[_QueueKey, _Queue]]:
+        """The queues: first those of the tenants with the fewest workers, then those that have waited longest."""
+        return sorted(
+            self._queues.items(),
+            key=lambda item: (self._count_workers(item[0].scopes)[item[0].tenant], item[1].since),
         )
-        self.send(StartJob(job))
 
-    def send(self, message: Message) -> None:
-        data = frame(message)
-        if self._transport is None:
-            self._unsent.append(data)
-        elif not self._transport.is_closing():
-            self._transport.write(data)
+    def _dispatch(self) -> None:
+        """Start the waiting jobs that a worker can take now."""
+        for where, queue in self._in_turn():
+            while queue.jobs:
+                job, timeout = next(iter(queue.jobs.values()))
+                try:
+                    if not self._start(job, timeout, where.scopes):
+                        break
+                except OSError as error:
+                    self._emit(refusal(job, error))
+                self._withdraw(job.key)
+                queue.since = _now()
 
-    def kill_if_stuck(self, now: float) -> None:
-        if any(now > deadline for deadline in self._deadlines.values()):
-            self._process.kill()
+    def _start(self, job: Job, timeout: float | None, scopes: Scopes) -> bool:
+        """Send the job to a worker. Returns False if it has to wait."""
+        task = task_of(job.key)
+        probation = self.suspects.probation(task)
+        worker = self._find_worker(job.tenant, scopes, suspect=task if probation else "")
+        if worker is None:
+            return False
+        if probation and not worker.load:
+            worker.reserved_for, worker.probation = task, probation
+        worker.start_job(job, timeout)
+        return True
 
-    def memory(self) -> int:
-        """Bytes of memory that the worker does not share with other processes."""
-        try:
-            used = psutil.Process(self.pid).memory_info()
-        except psutil.Error:  # it has just exited
-            return 0
-        return int(used.rss - getattr(used, "shared", 0))
+    def _withdraw(self, key: JobKey) -> Job | None:
+        """Take a waiting job out of its queue."""
+        for where, queue in self._queues.items():
+            if key in queue.jobs:
+                job, _ = queue.jobs.pop(key)
+                if not queue.jobs:
+                    del self._queues[where]
+                return job
+        return None
 
-    def kill(self, cause: str) -> None:
-        self._cause = cause
-        self._process.kill()
+    def _find_worker(self, tenant: str, scopes: Scopes, suspect: str = "") -> Worker | None:
+        """The worker for a job, or None if the job has to wait. Raises OSError if a worker cannot be started."""
+        best = min(self._available(tenant, scopes, suspect), key=lambda worker: worker.load, default=None)
+        if best is not None and (suspect or not best.load):
+            if not best.load and len(self._queues) <= 1:  # nobody else waits
+                best.turn_began = _now()
+            return best
+        group = [worker for worker in self._workers if worker.scopes == scopes]
+        if len(group) < self._memory.workers(scopes, self._size):
+            self._workers.append(Worker(self._owner, tenant, scopes))
+            return self._workers[-1]
+        if any(worker.leaving for worker in group):  # its place is free in a moment
+            return best if any(worker.leaving and worker.load for worker in group) else None
+        idle = [worker for worker in group if _is_replaceable(worker, urgent=best is None)]
+        if not idle:
+            return best
+        min(idle, key=lambda worker: worker.idle_since).hang_up()
+        return None
 
-    def hang_up(self) -> None:
-        """Close the socket. The worker then exits; anything that it still sends is ignored."""
-        self._hung_up = True
-        if self._transport is not None:
-            self._transport.abort()
+    # ---- making room
 
-    async def _connect(self, ours: socket.socket) -> None:
-        await asyncio.get_running_loop().create_unix_connection(lambda: self, sock=ours)
+    def _stop_idle_workers(self, now: float) -> None:
+        warm = {tenant for tenant, until in self._warm_until.items() if now < until}
+        for worker in self._live():
+            if not worker.load and worker.idle_cpu > MAX_IDLE_CPU:
+                worker.kill(Verdict("it kept computing after its last job", "stop"))
+            elif worker.tenant in warm:
+                warm.remove(worker.tenant)
+            elif not worker.load and now - worker.idle_since > IDLE:
+                worker.hang_up()
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)
-        self._transport.writelines(self._unsent)
-        self._unsent.clear()
-        if self._hung_up:
-            self._transport.abort()
-
-    def data_received(self, data: bytes) -> None:
-        if self._hung_up:
+    def _drain_for(self, where: _QueueKey, *, waited: float, now: float) -> None:
+        """Drain a busy worker for the jobs of this queue, unless room is already being made."""
+        group = [worker for worker in self._workers if worker.scopes == where.scopes]
+        freeing = sum(worker.draining or worker.leaving or not worker.load for worker in group)
+        if waited < DRAIN_AFTER or freeing >= sum(other.scopes == where.scopes for other in self._queues):
             return
-        for message in self._frames.feed(data):
-            match message:
-                case JobReported(report, prompt):
-                    if prompt:
-                        self._pool.on_prompt(prompt)
-                    self._on_report(report)
-                case BundleProgress():
-                    self._on_progress(message)
-                case Ready():
-                    self.ready = True
-                case PluginLogged(event, fields):
-                    self._pool.log(event, **fields)
-                case Question():
-                    self._answer(message)
-                case PluginCounted(counts):
-                    self._pool.tally.merge(counts)
-                case _:
-                    pass
+        counts = self._count_workers(where.scopes)
+        busy = [worker for worker in group if worker.load and not (worker.draining or worker.leaving)]
+        candidates = [worker for worker in busy if self._must_yield(worker, where.tenant, counts, now)]
+        if not candidates or (freeing and counts[where.tenant]):
+            return
+        worker = min(candidates, key=lambda each: (-counts[each.tenant], each.unresponsive, each.turn_began))
+        worker.draining = True
+        for key in worker.jobs:
+            worker.stop_job(key, drain=True)
 
-    def _answer(self, request: Question) -> None:
-        task = asyncio.get_running_loop().create_task(answer(request, self._pool.parts))
-        self._questions.add(task)
+    def _must_yield(self, worker: Worker, tenant: str, counts: Counter[str], now: float) -> bool:
+        """Whether the worker has to make room for a job of this tenant. `counts`: the busy workers of each tenant."""
+        surplus = counts[worker.tenant] - counts[tenant]
+        if worker.tenant == tenant:
+            if worker.reserved_for or worker.unresponsive:  # the probation ends, or the watchdog acts
+                return False
+        elif surplus != 1 or counts[tenant]:
+            return surplus > 1
+        interruptions = max((self._interrupted.get(key, (0,))[0] for key in worker.jobs), default=0)
+        time_slice = UNRESPONSIVE_SLICE if worker.unresponsive else TIME_SLICE
+        return now - worker.turn_began >= max(time_slice, TIME_SLICE * (1 << interruptions))
 
-        def done(task: "asyncio.Task[Reply]") -> None:
-            self._questions.discard(task)
-            if not task.cancelled() and not self._hung_up:
-                self.send(task.result())
+    def _count_probation(self, worker: Worker, elapsed: float) -> None:
+        if worker.reserved_for and worker.ready:
+            worker.probation -= elapsed
+            if worker.probation <= 0 and worker.watchdog.responsive:
+                self.suspects.clear(worker.reserved_for)
+                worker.reserved_for, worker.turn_began = "", _now()
 
-        task.add_done_callback(done)
-
-    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- the exit status says more
-        self._ending = asyncio.get_running_loop().create_task(self._end())
+    # ---- what workers report
 
     def _on_report(self, report: Report) -> None:
-        if report.key not in self.jobs:
-            return
-        if report.state == "progress":
-            self.jobs[report.key] = report
+        if report.state == "stopped" and any(worker.draining for worker in self._workers):
+            count, position, _ = self._interrupted.get(report.key, (0, None, 0.0))
+            count = count + 1 if report.position == position else 0
+            self._interrupted[report.key] = count, report.position, _now()
+        elif report.state != "progress":
+            self._interrupted.pop(report.key, None)
+        self._emit(report)
+
+    def _on_idle(self, worker: Worker) -> None:
+        worker.reserved_for = ""
+        if worker.draining:
+            worker.hang_up()
         else:
-            del self.jobs[report.key]
-            self._deadlines.pop(report.key, None)
-            self.idle_since = asyncio.get_running_loop().time()
-        self._pool.emit(report)
+            self._dispatch()
 
-    def _on_progress(self, progress: BundleProgress) -> None:
-        members = self.bundles.get(progress.number)
-        if members is None:
-            return
-        progress.remove_from(members)
-        if not members:
-            del self.bundles[progress.number]
-            self.idle_since = asyncio.get_running_loop().time()
-        self._pool.on_progress(progress)
-
-    async def _end(self) -> None:
-        self._pool.dismiss(self)
-        status = await asyncio.to_thread(_reap, self._process, kill_at_once=not self._hung_up)
-        self._pool.reaped(self)
-        jobs, self.jobs = self.jobs, {}
-        for last in jobs.values():
-            self._pool.emit(_died(last, self._cause or _how(status)))
-        for number, members in list(self.bundles.items()):
-            cause = self._cause or _how(status)
-            self._pool.log(
-                "a worker died with a bundle; its tasks start again", tasks=len(members), cause=cause
-            )
+    def _on_exit(self, worker: Worker, verdict: Verdict) -> None:
+        tasks = worker.tasks
+        blamed = verdict.fault in ("crash", "hang") and len(tasks) == 1
+        if verdict.fault in ("crash", "hang", "memory"):
+            self.suspects.accuse(tasks, _now(), isolate=blamed or verdict.fault == "hang")
+        if tasks:
+            self._log("a worker process died", tenant=worker.tenant, tasks=len(tasks), cause=verdict.reason)
+        # If workers cannot start or lack memory, a failure delays the next attempt and shows the reason.
+        fails = blamed or (verdict.fault == "memory" and len(tasks) == 1)
+        cannot_start = verdict.fault == "host" and not worker.ready
+        jobs, worker.jobs = worker.jobs, {}
+        for index, last in enumerate(jobs.values()):
+            state = "failed" if cannot_start or (fails and not index) else "stopped"
+            self._on_report(_cut_off(last, state, verdict.reason, blamed=blamed and not index))
+        self._workers.remove(worker)
+        self._dispatch()
+        for number, members in worker.bundles.items():
             self._on_progress(BundleProgress(number, left=dict.fromkeys(sorted(members)), last=True))
-        if not self.gone.done():
-            self.gone.set_result(None)
 
 
-def _spawn(end: socket.socket) -> subprocess.Popen[bytes]:
-    """Start a worker. It shares our stderr. What plugins print to stdout is dropped."""
-    command = [sys.executable, "-P", "-m", "node.execution.worker", str(end.fileno()), str(os.getpid())]
-    return subprocess.Popen(  # noqa: S603 -- our own interpreter and module
-        command, pass_fds=(end.fileno(),), stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL
-    )
+def _now() -> float:
+    return asyncio.get_running_loop().time()
 
 
-def _reap(process: subprocess.Popen[bytes], *, kill_at_once: bool) -> int:
-    try:
-        return process.wait(timeout=0.2 if kill_at_once else EXIT_TIMEOUT)
-    except subprocess.TimeoutExpired:
-        process.kill()
-        return process.wait()
+def _is_replaceable(worker: Worker, *, urgent: bool) -> bool:
+    """Whether the worker is idle and may make room for another tenant. `urgent`: that tenant has no worker to use."""
+    if worker.load:
+        return False
+    idle, turn = _now() - worker.idle_since, _now() - worker.turn_began
+    return (idle > LINGER or turn > TIME_SLICE) if urgent else idle > LINGER_IF_SERVED
 
 
-def _how(status: int) -> str:
-    try:
-        return f"killed by {signal.Signals(-status).name}" if status < 0 else f"exit status {status}"
-    except ValueError:
-        return f"signal {-status}"
+def _stopped(job: Job) -> Report:
+    """The last report of a job that has not started."""
+    return Report(key=job.key, state="stopped", token=job.token, attempt=job.attempt, position=job.resume)
 
 
-def _died(last: Report, how: str) -> Report:
+def _cut_off(last: Report, state: str, reason: str, *, blamed: bool) -> Report:
+    """The last report of a job whose worker has died."""
     counts = last.counts
     # The next attempt reads and counts uncommitted records again.
     committed = min(counts.read, counts.written + counts.skipped + counts.dead)
-    return msgspec.structs.replace(
+    return replace(
         last,
-        state="failed",
-        counts=msgspec.structs.replace(counts, read=committed),
+        state=state,
+        counts=replace(counts, read=committed),
         letters=(),
-        error=f"the worker process died ({how}); the next attempt continues from the last commit",
-        code="worker-died",
-        retryable=True,
+        error=f"the worker process died ({reason})",
+        code=WORKER_DIED,
+        blamed=blamed,
     )

@@ -1,7 +1,7 @@
 """The messages between a node and its worker processes: MessagePack frames over a socket pair.
 
     node -> worker    Setup (first, once), StartJob, StartBundle, StopJob, SetRate, Reply
-    worker -> node    Ready, JobReported, BundleProgress, PluginLogged, PluginCounted, Question
+    worker -> node    Ready, Heartbeat, JobReported, BundleProgress, PluginLogged, PluginCounted, Question
 
 A frame is its length (4 bytes, big-endian) followed by one message. Both ends run the same program and the
 socket is private. So a frame that does not decode is a bug, and the error is raised.
@@ -43,6 +43,15 @@ class Setup(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
 class Ready(msgspec.Struct, frozen=True, array_like=True, tag=21):
     """The answer to Setup."""
+
+
+class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=23):
+    """Sent several times a second, to show that the worker's event loop runs. Not answered.
+
+    `committing`: the jobs that must stop, but are still saving their work.
+    """
+
+    committing: list[JobKey]
 
 
 class StartBundle(msgspec.Struct, frozen=True, array_like=True, tag=22):
@@ -112,6 +121,7 @@ class Reply(msgspec.Struct, frozen=True, array_like=True, tag=7):
 Message = (
     Setup
     | Ready
+    | Heartbeat
     | StartBundle
     | BundleProgress
     | StartJob

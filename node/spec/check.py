@@ -26,12 +26,16 @@ from node.spec.units import with_numbers
 from plugins.files.sink import SUFFIXES
 from plugins.options import find_ignored
 from plugins.registry import Registry
-from plugins.tree import matches
+from plugins.tree import fixed, is_pattern, matches
 
 S = TypeVar("S", bound=msgspec.Struct)
 NOTHING: Mapping[str, Any] = MappingProxyType({})
 MAX_BYTES = 64 * 1024
 """Largest canonical spec. Every replica stores it, and every lease carries it."""
+MAX_MATCHED = 256
+"""Characters up to which a sink's path is matched against a source's pattern. Longer ones could hold up the node, so
+only their folders are compared.
+"""
 MAX_DEPTH = 100
 """Maximum nesting of tables and lists. Stewards and plugins walk through options recursively."""
 _ENCODER = msgspec.json.Encoder(order="deterministic")
@@ -266,7 +270,11 @@ def _reads_itself(source: Any, sink: Any) -> bool:
         return False
     (root, pattern), (other, target) = map(split_path, paths)
     one_file = target.lower().endswith(suffixes)
-    return root == other and matches(target if one_file else f"{target}/0{suffixes[0]}", pattern)
+    if root != other:
+        return False
+    if is_pattern(pattern) and max(len(pattern), len(target)) > MAX_MATCHED:
+        return f"{target}/".startswith(fixed(pattern))
+    return matches(target if one_file else f"{target}/0{suffixes[0]}", pattern)
 
 
 def _check_cursor(spec: TaskSpec, source: type[Any] | None, problems: Problems) -> None:

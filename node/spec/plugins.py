@@ -34,6 +34,8 @@ from plugins.tree import of_a_node
 DEFAULT_ROOT = "default"
 LOOKED_AT = 100
 """Files that a submit checks when a pattern matches many."""
+MAX_LISTED = 10_000
+"""Entries of a folder that a submit reads to find them."""
 MAX_PATH = 4096
 MAX_PART = 255
 """Bytes. MAX_PATH and MAX_PART are Linux's PATH_MAX and NAME_MAX; a part with 60,000 brackets took a minute
@@ -393,34 +395,42 @@ def is_pattern(relative: str) -> bool:
     return any(mark in relative for mark in WILD)
 
 
-def _walks(pattern: str) -> bool:
-    """Whether finding the matches of a pattern means walking a tree."""
-    return "**" in pattern or sum(map(is_pattern, pattern.split("/"))) > 1
+def find_candidates(folder: str, relative: str) -> list[Path] | None:
+    """The first paths that a source names, or None if only its run can tell.
+
+    Patterns are evaluated in worker processes, never here. The exception is a single `*` in the file name, which takes
+    no more than comparing the beginning and the end of each name.
+    """
+    if not is_pattern(relative):
+        path = Path(folder, relative)
+        return [path] if os.path.exists(path) else []  # noqa: PTH110 -- false for bad names too
+    parent, _, name = relative.rpartition("/")
+    prefix, star, suffix = name.partition("*")
+    if not star or is_pattern(parent + prefix + suffix):
+        return None
+    try:
+        with os.scandir(Path(folder, parent)) as entries:
+            names = [entry.name for entry in itertools.islice(entries, MAX_LISTED)]
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    except (ValueError, OSError):
+        return None
+    matching = [name for name in names if name.startswith(prefix) and name[len(prefix) :].endswith(suffix)]
+    if not matching and len(names) == MAX_LISTED:
+        return None
+    return [Path(folder, parent, name) for name in matching[:LOOKED_AT]]
 
 
 def exists(folder: str, relative: str) -> bool:
-    """Whether a source exists. A pattern needs one match; patterns that walk a tree are left to the plugin."""
-    if not is_pattern(relative):
-        return os.path.exists(os.path.join(folder, relative))  # noqa: PTH110, PTH118 -- false for bad names too
-    if _walks(relative):
-        return True
-    try:
-        return next(Path(folder).glob(relative), None) is not None
-    except (ValueError, OSError):
-        return True
+    """Whether a source may exist. A pattern needs one match."""
+    return find_candidates(folder, relative) != []
 
 
 def files(folder: str, relative: str) -> Iterator[Path]:
-    """The first files that a path or pattern matches.
-
-    Files that a link leads to outside the folder are left out. Patterns that walk a tree yield nothing.
-    """
+    """The first files that a path or pattern matches, except those that a link leads to outside the folder."""
     real = Path(folder).resolve()
-    if _walks(relative):
-        return
     try:
-        found = Path(folder).glob(relative) if is_pattern(relative) else iter([Path(folder, relative)])
-        for file in itertools.islice(found, LOOKED_AT):
+        for file in find_candidates(folder, relative) or ():
             if file.is_file() and file.resolve().is_relative_to(real):
                 yield file
     except (ValueError, OSError):

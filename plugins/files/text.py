@@ -3,9 +3,10 @@
 import re
 from collections.abc import Iterator
 from itertools import filterfalse, repeat
+from re import _parser  # type: ignore[attr-defined]  # `re` has no public way to parse without compiling
 from typing import Annotated
 
-from plugins.api import Record
+from plugins.api import Permanent, Record
 from plugins.files.charset import is_text
 from plugins.files.line_source import LineCollector, LineReader, lines_of
 from plugins.files.source import BATCH, Chunk, FileOptions
@@ -30,8 +31,9 @@ class LinesOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
                 "encoding", "is not known", allowed='the name of an encoding, such as "latin-1"'
             )
         try:
-            groups = re.compile(self.pattern).groupindex
-        except re.error as error:
+            # Do not compile it: this runs in the node, and each wide character class takes milliseconds.
+            groups = _parser.parse(self.pattern).state.groupdict
+        except (re.error, OverflowError, RecursionError) as error:
             raise InvalidOption("pattern", f"is not a regular expression: {error}") from None
         if self.pattern and not groups:
             raise InvalidOption(
@@ -65,7 +67,10 @@ class TextReader(LineReader):
         filled = filterfalse(str.isspace, found)
         if not self.options.pattern:
             return [{field: line.rstrip("\r\n")} for line in filled]
-        match = re.compile(self.options.pattern).fullmatch
+        try:
+            match = re.compile(self.options.pattern).fullmatch
+        except re.error as error:  # such as a look-behind of variable width, which the parser accepts
+            raise Permanent(f"pattern is not a regular expression: {error}", code="options") from None
         matches = [(line, match(line.rstrip("\r\n"))) for line in filled]
         for line, one in matches:
             if one is None:

@@ -13,6 +13,8 @@ from jmespath.exceptions import JMESPathError
 from yarl import URL
 
 _PLAIN = re.compile(r"[^\s\[\]{}()|&*?\"'`!<>=,]+")
+MAX_EXPRESSION = 4096
+"""Characters of a JMESPath expression. The node compiles it when a task is submitted."""
 _FALSE = frozenset({"", "0", "false", "no"})
 
 
@@ -36,10 +38,14 @@ class Selector:
             path.partition(":") if path.startswith(("header:", "link:")) else ("", "", "")
         )
         self.plain = not self._where and (not path or _PLAIN.fullmatch(path) is not None)
+        if not self.plain and len(path) > MAX_EXPRESSION:
+            raise ValueError(f"it is longer than {MAX_EXPRESSION} characters")
         try:
             self._search = None if self.plain or self._where else jmespath.compile(path).search
         except JMESPathError as error:
             raise ValueError(" ".join(str(error).split())) from None
+        except RecursionError:
+            raise ValueError("it is nested too deeply") from None
 
     def find(self, response: Response) -> Any:
         """The value; None if the response has none."""

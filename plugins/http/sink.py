@@ -96,7 +96,6 @@ class WebhookSink:
     Options = WebhookOptions
     effect = Effect.AT_LEAST_ONCE
     modes = frozenset({"append", "upsert"})
-    inline = True
     full = True
     """Asks for a commit after each batch."""
 

@@ -57,7 +57,6 @@ class HttpCollector:
     Options = HttpOptions
     modes = frozenset({"full", "incremental", "range"})
     sharded = False
-    inline = True
     budgeted = True
     harmless = frozenset({"answers", "auth", "cache", "headers", "max_bytes", "timeout"})
 

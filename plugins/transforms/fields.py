@@ -152,7 +152,6 @@ class FieldsTransform:
     """Renames, drops, converts and masks fields, and filters records."""
 
     Options = FieldsOptions
-    inline = True
     origin = staticmethod(FieldsOptions.origin)
 
     async def initialize(self, context: PluginContext) -> None:

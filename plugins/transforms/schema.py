@@ -45,7 +45,6 @@ class SchemaTransform:
     """Decides what happens when the source has new fields."""
 
     Options = SchemaOptions
-    inline = True
     harmless = frozenset({"new_fields", "fields", "required"})
 
     async def initialize(self, context: PluginContext) -> None:

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
 Selectors = dict[str, str | list[str]]
 
+MAX_PARENTHESES = 24
+"""In one selector. Nested pseudo-classes such as `:has(...)` multiply the work."""
 _REFRESH = re.compile(r"""url\s*=\s*["']?([^"']+)""", re.IGNORECASE)
 _CRAWLER = re.compile(r"(?!max-|unavailable_after)([\w-]+):", re.IGNORECASE)
 _ATTRIBUTE = re.compile(r"(.*?)(?:@([\w:-]+))?", re.DOTALL)
@@ -106,6 +108,9 @@ def read_sitemap(url: str, body: bytes) -> Page | None:
 def selector_fault(selector: str | list[str]) -> str | None:
     from selectolax.lexbor import LexborHTMLParser, SelectolaxError
 
+    # The library cannot parse a selector without applying it. This runs in the node, so the page is empty.
+    if str(selector).count("(") > MAX_PARENTHESES:
+        return f"the selector has more than {MAX_PARENTHESES} parentheses"
     try:
         _field(LexborHTMLParser(""), selector, "")
     except SelectolaxError:

@@ -143,8 +143,7 @@ async def host_of(
                 rules=NetworkRules(),
                 refused=lambda: 0,
                 notices=tuple,
-                plugins_of=cast(Any, None),  # a desk runs no plugins
-                run_trial=cast(Any, None),
+                run_in_worker=cast(Any, None),  # a desk runs no plugins
                 plugin_counts=dict,
                 memory=MemoryLimits(),
             )

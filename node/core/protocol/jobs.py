@@ -14,6 +14,11 @@ from node.schema import TenantPolicy
 from plugins.api import Range, ShardPlan, Since, Token
 from state.facts import Drops, Fields, Spent, StreamProfile
 
+UNLEASED = ("try", "erase")
+"""The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
+WORKER_DIED = "worker-died"
+"""The error code of a job whose worker process has crashed or was killed."""
+
 
 class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False, cache_hash=True):
     """`kind`: "plan", "shard", "publish", or "solo" (runs the only shard of an unsharded source, then publishes).
@@ -213,7 +218,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     "done"      a shard, solo or publish job has finished: position, counts, high, letters
     "planned"   `plans` holds the shards, `since` the cursor from which they start, `notes` the notes for later runs
     "failed"    error, code, retryable, after; position, counts
-    "stopped"   the executor was told to stop; position is what the sink holds
+    "stopped"   the executor was told to stop, or had to interrupt the job; position is what the sink holds
 
     `position` is always one that the sink has committed. `counts` are totals of this attempt.
     `held`: records that the sink already held when this attempt opened it; None if the sink does not know. If it is
@@ -225,6 +230,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     for that many seconds.
     `lost_shards`: finished shards that must run again, because a sink has lost their records.
     `sink_generation`: set if a sink disagrees with the mesh about the past: the newest generation in that sink.
+    `blamed`: the job has failed because its task hung or crashed a worker process that served no other task.
     """
 
     key: JobKey
@@ -250,6 +256,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     streams: dict[str, StreamProfile] = {}
     lost_shards: tuple[str, ...] = ()
     sink_generation: int | None = None
+    blamed: bool = False
 
 
 class BundleReport(msgspec.Struct, frozen=True):

@@ -126,6 +126,11 @@ class Executor:
     def bundled(self) -> int:
         return sum([len(held.members) for held in self._bundles.values()])
 
+    def tenants(self) -> set[str]:
+        """The tenants that have jobs here."""
+        jobs = (*(held.job for held in self._leases.values()), *(bundle.first for bundle in self._bundles))
+        return {job.tenant for job in jobs}
+
     def free_soon(self, now: float) -> bool:
         """Whether bundles of quick jobs run here, so that their credit is back within moments."""
         return now < self._quick_until and not self.paused

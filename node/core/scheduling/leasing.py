@@ -36,6 +36,8 @@ MAX_UNITS = 500
 """Jobs leased in one call of `pump`, for the same reason: about 5 ms."""
 READ_UNITS = 25
 """Reading the specs of a bulk group costs as much as this many leases, even if no node can take it."""
+STARVED_AFTER = 10.0
+"""Seconds after which a tenant gets one job beyond this node's credit, if other tenants hold all of it."""
 LOST_AFTER = 5.0
 """Seconds after which a job is leased again if its executor does not have it."""
 
@@ -58,6 +60,8 @@ class Leasing:
         self._loads: dict[NodeId, float] | None = None
         self._still_parking = False
         """The last `pump` parked items, and ran out of turns."""
+        self._waiting_since: dict[str, float] = {}
+        """Tenant -> since when it has had work waiting without getting a lease."""
         self._slot_leases = slot_leases
         self.pausing: set[WorkKey] = set()
         """Tasks that run only under the majority lease of their slot."""
@@ -234,6 +238,20 @@ class Leasing:
         if not (self._still_parking and self.table.backlog.waiting):
             self.table.backlog.unpark()
 
+    def serve_starved(self) -> None:
+        """Lease one job here to each tenant that has none here and has waited for long, even without credit.
+
+        Otherwise a tenant whose jobs never end could keep all others out.
+        """
+        heads, now = self.table.backlog.heads(), self.table.now
+        self._waiting_since = {tenant: self._waiting_since.get(tenant, now) for tenant in heads}
+        starved = [tenant for tenant in heads if now - self._waiting_since[tenant] >= STARVED_AFTER]
+        served = self._executor.tenants() if starved and not self._executor.paused else set()
+        for tenant in starved:
+            if served and tenant not in served:
+                self._own_credit, self._loads = Credit(1, 1), None
+                self._serve(heads[tenant])
+
     def _takes_short(self, room: list[Credit]) -> bool:
         """Whether to lease short jobs now. `room`: the credit of each node, this node first.
 
@@ -276,6 +294,7 @@ class Leasing:
             empty = item.leasable(self.table.now) is None
         if given:
             self.table.backlog.charge(item, given)
+            self._waiting_since.pop(item.tenant, None)
         if empty:
             self.table.backlog.done(item)
             if isinstance(item, LiveTask) and (at := item.retry_due(self.table.now)) is not None:

@@ -129,6 +129,15 @@ class Backlog:
         """The same for one tenant."""
         return any(tenant in lane.queues for lane in self._lanes)
 
+    def heads(self) -> dict[str, Item]:
+        """Tenant -> one of its next items, for the tenants that may start a job."""
+        return {
+            tenant: levels[max(levels)][0]
+            for lane in self._lanes
+            for tenant, levels in lane.queues.items()
+            if self.room(tenant) > 0
+        }
+
     @property
     def contended(self) -> bool:
         """Whether short items of several tenants wait."""

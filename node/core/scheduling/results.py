@@ -12,6 +12,7 @@ from node.core.protocol import messages
 from node.core.protocol.jobs import Counts, Report
 from node.core.scheduling.dead_letters import in_facts, left, letters_from, replayed, stored, superseded
 from node.core.scheduling.executor import FINAL
+from node.core.scheduling.quarantine import count_crash, forgive_crashes
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.retry_delay import retry_delay
 from node.core.scheduling.run import OPEN, LiveRun, LiveShard
@@ -119,6 +120,8 @@ class Results:
         run.maybe_published &= report.state not in ("failed", "stopped")
         # The first report of an attempt also has what earlier attempts have read.
         read = shard.totals.read if shard.state == "running" else None
+        if run.crashes:
+            forgive_crashes(run, shard, report)
         match report.state:
             case "progress":
                 shard.state = "running"
@@ -262,8 +265,9 @@ class Results:
         shard.error, shard.code = report.error, report.code
         shard.count_failure(self.table.now, waits=report.patience is not None)
         retry = self.table.default_retry if work.effective.retry == Retry() else work.effective.retry
-        if _goes_on(shard, report, retry, self.table.now):
-            attempt, exact = shard.waits or shard.stalled, report.patience is not None
+        quarantined = report.blamed and count_crash(self.table, work, run, shard)
+        if quarantined or _goes_on(shard, report, retry, self.table.now):
+            attempt, exact = shard.waits or shard.stalled or 1, report.patience is not None
             delay = retry_delay(retry, attempt, self.table.rng, after=report.after, exact=exact)
             shard.release()
             shard.attempt += 1

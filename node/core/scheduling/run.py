@@ -217,6 +217,7 @@ class LiveRun:
 
     __slots__ = (
         "cancelled_since",
+        "crashes",
         "effective",
         "error",
         "facts_dirty",
@@ -267,6 +268,8 @@ class LiveRun:
         self.since: Any = None
         self.ranges: list[tuple[Any, Any]] = []
         self.error = ""
+        self.crashes = 0
+        """How often the task has hung or crashed a worker of its own since its last progress."""
         self.with_letters = 0
         self.published = False
         self.known: Fields | None = None
@@ -291,7 +294,7 @@ class LiveRun:
         if known is not None:
             self.started_ms, self.scheduled_ms = known.started_ms, known.scheduled_ms
             self.origin, self.since, self.ranges = known.origin, known.since, list(known.ranges)
-            self.generation = known.generation
+            self.generation, self.crashes = known.generation, known.crashes
         plan = merge.plan_of(facts)
         if plan is not None and not self.solo:
             self.adopt_plan(plan.shards)
@@ -438,6 +441,7 @@ class LiveRun:
             shards=self.shards.states(),
             since=self.since,
             published=self.published,
+            crashes=self.crashes,
             streams=storable(self.streams, self.totals().read) if finished_ms and self.streams else {},
             checked=True,
             sink_generation=self.sink_generation,

@@ -5,6 +5,7 @@ from msgspec import json, structs
 from node.core.protocol.jobs import Job, position_digest
 from node.core.scheduling.dead_letters import left, passed, records
 from node.core.scheduling.past import summarize_past
+from node.core.scheduling.quarantine import inherited_crashes
 from node.core.scheduling.run import ADDING, LiveRun, LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
@@ -29,6 +30,7 @@ def opened(work: LiveTask, request: Request, token: Token, now_ms: int, *, shard
     replay = request.kind == "letters"
     solo = not replay and work.effective.spec.mode != "range" and not sharded
     run = LiveRun(request, work.effective, token, now_ms, solo=solo, least=0 if replay else _least(work))
+    run.crashes = inherited_crashes(work)
     if replay:
         run.adopt_plan([PlannedShard("letters")] if left(request, work.facts) else [])
     return run

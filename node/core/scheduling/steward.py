@@ -177,6 +177,7 @@ class Steward:
             self._next_unpark = table.now + UNPARK_INTERVAL
             self.leasing.keep()
             self.leasing.unpark()
+            self.leasing.serve_starved()
         for work in table.due():
             self._go_on(work)
         if 0.0 < self._recheck_at <= table.now:

@@ -273,6 +273,8 @@ class LiveTask:
         return None
 
     def cancelled(self, request: Request) -> bool:
+        if request.run in self.desired.abandoned:
+            return True
         return not self.scheduled if request.kind == "schedule" else self.desired.cancelled(request)
 
     def leasable(self, now: float) -> LiveShard | None:

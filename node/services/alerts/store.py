@@ -22,6 +22,7 @@ DAY = 86_400
 ORDER = ("firing", "pending", "resolved")
 BUILT_IN_RULES = (
     "failed",
+    "quarantined",
     "blocked",
     "stalled",
     "dead_letters",

@@ -52,6 +52,10 @@ def symptoms_of(
         example = AlertExample(name, text[:LONGEST], str(work.id))
         return Symptom(work.tenant, rule, cause[:LONGEST], example, severity, weight)
 
+    if (reason := work.desired.quarantine) and (work.scheduled or work.next_request()):
+        remedy = f"remove the cause, then run `collect resume {work.id}`"
+        cause = "quarantined after repeated hangs or crashes of its worker"
+        yield symptom("quarantined", cause, f"{reason}; {remedy}", severity="critical")
     if work.desired.deleted or work.desired.paused or (work.effective.spec.schedule and not work.scheduled):
         return
     runs = list(work.past.recent.values())

@@ -1,22 +1,22 @@
-"""Has the sinks of a task delete records, on a node that could run the task."""
+"""Has the sinks of a task delete records, in a worker of a node that could run the task."""
 
 import asyncio
+import uuid
 from contextlib import nullcontext
 from typing import Any
 
 import msgspec
 
 from gossip.identity import NodeId
-from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.jobs import Job, JobKey, Report
 from node.core.scheduling.task import LiveTask
-from node.execution.job import failure
 from node.execution.plugin_context import TaskLocks
-from node.execution.plugins import JobPlugins
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import Host
 from node.services.retention.remains import describe_remains
-from plugins.api import CollectError, Permanent
+from node.spec.effective import decode_spec
+from plugins.api import CollectError
 from plugins.erasure import Erasure
 from sharding.ownership import NO_TOKEN
 
@@ -50,44 +50,38 @@ class SinkErasures:
 
     async def here(self, arguments: dict[str, Any]) -> tuple[int, str | None]:
         erasure, tenant = msgspec.convert(arguments["erasure"], Erasure), arguments["tenant"]
-        job = Job(
-            key=JobKey(erasure.task, "erase", "publish"),
-            tenant=tenant,
-            spec=arguments["spec"],
-            token=NO_TOKEN,
-        )
         locks = TaskLocks(self._host.locks.answer, tenant, lambda: "an erasure")
-        try:
-            plugins = self._host.plugins_of(job)
-        except CollectError as error:
-            return 0, str(error)
         count, problems = 0, []
-        for index, table in enumerate(plugins.spec.sink):
+        for index, table in enumerate(decode_spec(arguments["spec"]).sink):
+            job = Job(
+                key=JobKey(erasure.task, uuid.uuid4().hex, "erase"),
+                tenant=tenant,
+                spec=arguments["spec"],
+                token=NO_TOKEN,
+                notes={"sink": index, "erasure": arguments["erasure"]},
+            )
             try:
                 # If two erasures rewrote one file at once, the later would restore what the earlier erased.
                 async with (
                     nullcontext() if erasure.plan else locks.hold(f"erase-{erasure.task}", wait=LOCK_WAIT)
                 ):
-                    erased, remains = await _erase(plugins, index, erasure)
-                count += erased
-                problems += [describe_remains(remains)] if remains else []
-            except Exception as error:  # noqa: BLE001 -- a plugin may raise anything
-                problems.append(failure(error, f"sink {table['plugin']}", plugins.secret_values).message)
+                    report = await self._run(job)
+            except CollectError as error:
+                problems.append(f"sink {table['plugin']}: {error}")
+                continue
+            if report.state != "done":
+                problems.append(report.error)
+                continue
+            count += report.notes["records"]
+            if remains := report.notes["remains"]:
+                problems.append(describe_remains(remains))
         return count, "; ".join(problems) or None
 
-
-async def _erase(plugins: JobPlugins, index: int, erasure: Erasure) -> tuple[int, list[str]]:
-    """The number of records, and the places in which the sink's own state still has one of the values."""
-    sink = await plugins.sink(index)
-    try:
-        if not hasattr(sink, "erase"):
-            raise Permanent("it cannot delete records; delete them where it has sent them", code="plugin")
-        count = int(await sink.erase(erasure))
-        return count, await sink.find_remains(erasure) if erasure.values and hasattr(
-            sink, "find_remains"
-        ) else []
-    finally:
-        await sink.shutdown()
+    async def _run(self, job: Job) -> Report:
+        """Run the job in a worker, again if it was interrupted through no fault of its own."""
+        while (report := await self._host.run_in_worker(job, LONGEST)).state == "stopped":
+            pass
+        return report
 
 
 async def long_call(host: Host, node: NodeId, operation: str, arguments: dict[str, Any]) -> Any:

@@ -90,7 +90,8 @@ class Controls:
                 remedy = "`collect retry` runs it again"
                 raise refuse(409, "over", f"the task is {state}; there is nothing to resume; {remedy}")
             # resume in any other state too: the pause may not have arrived here yet
-            return [wish(action, {})]
+            restart = _restart_if_corrected(reader, wish, arguments["key"]) if action == "resume" else []
+            return [wish(action, {}), *restart]
         if action == "run":
             if state in ("running", "pending"):
                 raise refuse(409, "running", f"the task is {state}; run it again when this run has ended")
@@ -160,6 +161,21 @@ class Controls:
         elif not policy:
             raise refuse(409, "not-failed", f"the task is {state}; only failed or cancelled runs are retried")
         return facts
+
+
+def _restart_if_corrected(reader: TaskReader, wish: Any, key: str) -> list[FactOf]:
+    """Replace the open run of a quarantined task if the task was changed after that run was requested.
+
+    A run keeps the spec with which it began, so resuming it would only repeat the fault. A retry continues from the
+    same positions if the change allows that.
+    """
+    request = reader.work.next_request() if reader.desired.quarantine else None
+    if request is None or request.kind == "letters":
+        return []
+    if not any(known.kind == "replace" and known.at_ms > request.at_ms for known in reader.facts.wishes):
+        return []
+    retry = run_name("retry", reader, f"{reader.id}|{key}")
+    return [wish("abandon", {}, request.run), wish("retry", {"origin": request.run}, retry)]
 
 
 def _judged(reader: TaskReader, verdict: str, run: str | None) -> str:

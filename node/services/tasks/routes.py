@@ -127,12 +127,18 @@ def refused_if_invalid() -> Iterator[None]:
         raise invalid(error.items) from None
 
 
+MAX_NAME_PATTERN = 256
+"""Characters. The time to compile a pattern grows with the square of its length."""
+
+
 def query_of(request: web.Request) -> Query:
     """The filter of a list, or of a change of many tasks."""
     states = tuple(word for text in request.query.getall("state", []) for word in text.split(",") if word)
     last_run = request.query.get("last_run")
     _check_states("state", states, TASK_STATES)
     _check_states("last_run", [last_run] if last_run else [], sorted(TERMINAL))
+    if len(request.query.get("name", "")) > MAX_NAME_PATTERN:
+        raise bad_parameter("name", f"is longer than {MAX_NAME_PATTERN} characters")
     return Query(
         state=states,
         tenant=tenant_of(request),

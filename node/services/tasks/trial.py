@@ -26,7 +26,7 @@ from node.spec.destination import destinations
 
 AT_ONCE = 2
 """Maximum concurrent trials per tenant on one node."""
-STUCK = 4 * WITHIN
+STUCK = 2 * WITHIN
 """Seconds after which the worker is killed."""
 
 
@@ -43,7 +43,7 @@ class Trials:
         quotas.charge_rate(first.tenant, 1)
         try:
             answer = await self._host.rpc.call(
-                self._node_for(first), "try", {"spec": first.data}, timeout=STUCK + 5
+                self._node_for(first), "try", {"spec": first.data}, timeout=2 * STUCK + 5
             )
         except NoAnswer as silence:
             raise refuse(503, "unanswered", f"{silence}; try again") from None
@@ -70,9 +70,11 @@ class Trials:
             raise Refused(problem(429, "busy", detail), retry_after=5)
         self._running[job.tenant] += 1
         try:
-            report = await self._host.run_trial(job, STUCK)
+            report = await self._host.run_in_worker(job, STUCK)
         finally:
             self._running -= Counter([job.tenant])
+        if report.state == "stopped":
+            raise refuse(503, "interrupted", f"{report.error or 'the trial was interrupted'}; try again")
         if report.state != "done":
             raise refuse(422, "source-failed", report.error)
         return report.notes

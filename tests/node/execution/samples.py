@@ -1,10 +1,13 @@
 """Small real plugins: a counting source, sinks with compare-and-set in memory and in a file, a transform."""
 
 import asyncio
+import contextlib
 import fcntl
 import json
 import os
+import re
 import signal
+import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, ClassVar
@@ -141,6 +144,46 @@ class HeavySource(CountSource):
     """The same, for worker processes."""
 
     inline: ClassVar[bool] = False
+
+
+class FaultySource(HeavySource):
+    """Misbehaves before its first record. It writes the id of its process to `pid_file` first."""
+
+    class Options(CountSource.Options, kw_only=True, forbid_unknown_fields=True):
+        fault: str = ""
+        seconds: float = 0.0
+        pid_file: str = "pid"
+
+    options: Options
+
+    async def _trouble(self, at: int) -> None:
+        options = self.options
+        if at:
+            return await super()._trouble(at)
+        self.context.roots.resolve(options.pid_file).write_text(str(os.getpid()))
+        match options.fault:
+            case "backtrack":
+                re.fullmatch("(a+)+", "a" * 99 + "!")
+            case "crash":
+                await asyncio.sleep(options.seconds)
+                os.kill(os.getpid(), signal.SIGKILL)
+            case "block":
+                time.sleep(options.seconds)  # noqa: ASYNC251 -- the fault
+            case "compute":
+                await asyncio.to_thread(_compute, options.seconds)
+            case "ignore-cancel":
+                while True:
+                    with contextlib.suppress(asyncio.CancelledError):
+                        await asyncio.Event().wait()
+            case _:
+                pass
+        return await super()._trouble(at)
+
+
+def _compute(seconds: float) -> None:
+    end = time.thread_time() + seconds
+    while time.thread_time() < end:
+        pass
 
 
 class LatinSource(HeavySource):
@@ -318,6 +361,7 @@ class Picky:
 def registry() -> Registry:
     made = Registry()
     made.add("collector", "count", CountSource)
+    made.add("collector", "faulty", FaultySource)
     made.add("collector", "heavy", HeavySource)
     made.add("collector", "http", HttpCollector)
     made.add("collector", "latin", LatinSource)

@@ -18,7 +18,6 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from node.core.protocol.jobs import BundleReport, Job, JobKey, Report
-from node.execution.job import GRACE
 from node.execution.plugins import Cadence
 from node.execution.roots import FolderRoots
 from node.execution.runner import Runner
@@ -36,7 +35,7 @@ FILE = {"plugin": "file", "path": "out.json"}
 class Desk:
     """A runner and what it reported; `ended` waits for the last report of a job."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, workers: int = 2) -> None:
         self.folder = folder
         self.reports: list[Report] = []
         self.logs: list[tuple[str, dict[str, Any]]] = []
@@ -48,7 +47,7 @@ class Desk:
             network=NetworkRules(allow=["127.0.0.0/8"]),
             on_report=self.hear,
             log=lambda event, **fields: self.logs.append((event, fields)),
-            workers=2,
+            workers=workers,
             worker_registry="tests.node.execution.samples:registry",
             cadence=Cadence(commit_seconds=0.1, report_seconds=0.05),
         )
@@ -242,16 +241,16 @@ async def test_a_worker_that_cannot_start_fails_the_job_retryably(
 
 
 @pytest.mark.processes
-async def test_a_plugin_that_never_awaits_loses_its_worker(desk: Desk) -> None:
+async def test_a_plugin_that_never_awaits_loses_its_worker(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.execution.runner.GRACE", 0.5)
     source = {"plugin": "heavy", "total": 100, "size": 10, "spin_at": 50}
     job_ = job(source, FILE, spec={"limits": {"timeout": 1}})
     desk.runner.submit(job_)
-    while not desk.runner.processes():
-        await asyncio.sleep(0)
-    desk.runner._pool.tick(asyncio.get_running_loop().time() + 2 * GRACE)
-    assert len(desk.runner) == 1
-    desk.runner._pool.tick(asyncio.get_running_loop().time() + 2 * GRACE + 2)
-    assert (await desk.ended(job_.key)).code == "worker-died"
+    report = await desk.ended(job_.key)
+    assert (report.code, report.blamed) == ("worker-died", True)
+    assert "time limit" in report.error
 
 
 @pytest.mark.processes

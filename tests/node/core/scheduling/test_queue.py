@@ -3,10 +3,13 @@
 import random
 from collections import Counter
 
+import pytest
+
 from node.core.scheduling.queue import Backlog
 from node.core.scheduling.rate_share import concurrent, rate_share
 from node.core.scheduling.retry_delay import retry_delay
 from node.schema import Limits, Retry
+from tests.node.core.desk import Desk, spec
 
 
 class Thing:
@@ -225,3 +228,15 @@ def test_what_only_has_to_be_published_goes_before_a_million_small_tasks() -> No
     backlog.push(small)
     backlog.push(done)
     assert backlog.next() is done
+
+
+@pytest.mark.parametrize("plugin", ["solo", "many"])
+def test_a_tenant_whose_jobs_never_end_does_not_keep_others_out(plugin: str) -> None:
+    desk = Desk(concurrency=2)
+    desk.join()
+    desk.submit(*[spec(plugin)] * 5, tenant="greedy")
+    full = len(desk.jobs)
+    assert full < 5
+    desk.submit(*[spec(plugin)] * 5, tenant="late")
+    desk.step(120, pace=1)
+    assert Counter(job.tenant for job in desk.jobs.values()) == {"greedy": full, "late": 1}

@@ -1,0 +1,296 @@
+"""The node's end of one worker process: starts it, sends it jobs, receives their reports, and kills it.
+
+A worker is a fresh interpreter at the other end of a socket pair. It is spawned, not forked, because the node
+has threads. It exits when the socket closes, and the kernel kills it when its node dies.
+"""
+
+import asyncio
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import cast
+
+import psutil
+
+from node.core.protocol.jobs import Bundle, Job, JobKey, Report
+from node.execution.bundle import BundleProgress
+from node.execution.loop import StopReason
+from node.execution.memory import Scopes
+from node.execution.plugin_context import Ask, Tally
+from node.execution.suspects import task_of
+from node.execution.watchdog import Activity, Verdict, Watchdog
+from node.execution.worker_protocol import (
+    Frames,
+    Heartbeat,
+    JobReported,
+    Message,
+    PluginCounted,
+    PluginLogged,
+    Question,
+    Ready,
+    Reply,
+    Setup,
+    StartBundle,
+    StartJob,
+    StopJob,
+    answer,
+    frame,
+)
+
+EXIT_TIMEOUT = 5.0
+"""Seconds that a worker gets to exit by itself after its socket was closed."""
+
+_ACTIVITIES: dict[str, Activity] = {
+    psutil.STATUS_RUNNING: "running",
+    psutil.STATUS_STOPPED: "frozen",
+    psutil.STATUS_TRACING_STOP: "frozen",
+    psutil.STATUS_DISK_SLEEP: "frozen",
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkerOwner:
+    """What a worker needs from its pool.
+
+    `on_idle`: called when its last job has ended. `on_exit`: called when its process was reaped; `jobs` and `bundles`
+    then hold the unfinished work. `parts`: who answers the questions of plugins.
+    """
+
+    setup: Setup
+    emit: Callable[[Report], None]
+    on_progress: Callable[[BundleProgress], None]
+    on_prompt: Callable[[tuple[str, ...]], None]
+    on_idle: Callable[["Worker"], None]
+    on_exit: Callable[["Worker", Verdict], None]
+    log: Callable[..., None]
+    tally: Tally
+    parts: Mapping[str, Ask | None]
+
+
+class Worker(asyncio.Protocol):
+    """One worker process, which serves one tenant for its whole life. Raises OSError if it cannot be started.
+
+    `jobs`: the jobs that it runs, each with its latest report. Times are those of the event loop.
+    """
+
+    def __init__(self, owner: WorkerOwner, tenant: str, scopes: Scopes = ()) -> None:
+        loop = asyncio.get_running_loop()
+        self._owner, self.tenant, self.scopes = owner, tenant, scopes
+        self._frames = Frames()
+        self._transport: asyncio.Transport | None = None
+        self._unsent = [frame(owner.setup)]
+        self._hung_up = False
+        self._verdict: Verdict | None = None
+        self._cpu = 0.0
+        self._questions: set[asyncio.Task[Reply]] = set()
+        self.watchdog = Watchdog()
+        self.jobs: dict[JobKey, Report] = {}
+        self.bundles: dict[int, set[JobKey]] = {}
+        """Bundle number -> its members that are not yet done and have not left."""
+        self.ready = False
+        self.leaving = False
+        """It is exiting or dead, and not reaped yet."""
+        self.draining = False
+        """Its jobs were told to stop, to make room for others."""
+        self.reserved_for = ""
+        """The suspect that has this worker to itself, for another `probation` seconds."""
+        self.probation = 0.0
+        self.memory = 0
+        """Bytes of memory that it did not share with other processes at the last check."""
+        self.turn_began = self.idle_since = loop.time()
+        self.idle_cpu = 0.0
+        """Seconds of CPU time beyond its own housekeeping that it has used since its last job ended."""
+        ours, theirs = socket.socketpair()
+        ours.setblocking(False)
+        with theirs:
+            try:
+                self._process = _spawn(theirs)
+            except OSError:
+                ours.close()
+                raise
+        self._connecting = loop.create_task(self._connect(ours))
+        self.gone: asyncio.Future[None] = loop.create_future()
+        """Done when the process has exited and was reaped."""
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    @property
+    def load(self) -> int:
+        return len(self.jobs) + len(self.bundles)
+
+    @property
+    def tasks(self) -> set[str]:
+        """The tasks that have unfinished work in this worker."""
+        return {task_of(key) for keys in (self.jobs, *self.bundles.values()) for key in keys}
+
+    @property
+    def unresponsive(self) -> bool:
+        return self.ready and not self.watchdog.responsive
+
+    def start_bundle(self, number: int, bundle: Bundle) -> None:
+        self.bundles[number] = set(bundle.specs)
+        self.send(StartBundle(number, bundle))
+
+    def stop_member(self, key: JobKey, reason: StopReason) -> None:
+        self.stop_job(key, drain=reason is StopReason.DRAIN)
+
+    def start_job(self, job: Job, timeout: float | None) -> None:
+        if timeout is not None:
+            self.watchdog.limit_job(job.key, timeout)
+        self.jobs[job.key] = Report(
+            key=job.key, state="progress", token=job.token, attempt=job.attempt, position=job.resume
+        )
+        self.send(StartJob(job))
+
+    def stop_job(self, key: JobKey, *, drain: bool) -> None:
+        """Tell the job to stop. If it does not, the worker is killed."""
+        self.watchdog.expect_stop(key)
+        self.send(StopJob(key, drain))
+
+    def send(self, message: Message) -> None:
+        data = frame(message)
+        if self._transport is None:
+            self._unsent.append(data)
+        elif not self._transport.is_closing():
+            self._transport.write(data)
+
+    def check(self, elapsed: float) -> None:
+        """Measure the process, and kill it if the watchdog says so. `elapsed`: seconds since the last check."""
+        try:
+            process = psutil.Process(self.pid)
+            with process.oneshot():
+                used, times, status = process.memory_info(), process.cpu_times(), process.status()
+        except psutil.Error:  # it has just exited
+            self.memory = 0
+            return
+        self.memory = int(used.rss - getattr(used, "shared", 0))
+        cpu = times.user + times.system - self._cpu
+        self._cpu += cpu
+        if self.ready and not self.load:
+            self.idle_cpu = max(0.0, self.idle_cpu + min(cpu, elapsed) - elapsed / 20)
+        if verdict := self.watchdog.check(elapsed, cpu, _ACTIVITIES.get(status, "sleeping")):
+            self.kill(verdict)
+
+    def kill(self, verdict: Verdict) -> None:
+        self._verdict, self.leaving = verdict, True
+        self._process.kill()
+        self.hang_up()  # a child process may keep the other end of the socket open
+
+    def hang_up(self) -> None:
+        """Close the socket. The worker then exits; anything that it still sends is ignored."""
+        self._hung_up = self.leaving = True
+        if self._transport is not None:
+            self._transport.abort()
+
+    async def _connect(self, ours: socket.socket) -> None:
+        await asyncio.get_running_loop().create_unix_connection(lambda: self, sock=ours)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.writelines(self._unsent)
+        self._unsent.clear()
+        if self._hung_up:
+            self._transport.abort()
+
+    def data_received(self, data: bytes) -> None:
+        if self._hung_up:
+            return
+        for message in self._frames.feed(data):
+            match message:
+                case JobReported(report, prompt):
+                    if prompt:
+                        self._owner.on_prompt(prompt)
+                    self._on_report(report)
+                case BundleProgress():
+                    self._on_progress(message)
+                case Ready():
+                    self.ready = True
+                case Heartbeat(committing):
+                    self.watchdog.record_heartbeat(committing)
+                case PluginLogged(event, fields):
+                    self._owner.log(event, **fields)
+                case Question():
+                    self._answer(message)
+                case PluginCounted(counts):
+                    self._owner.tally.merge(counts)
+                case _:
+                    pass
+
+    def _answer(self, request: Question) -> None:
+        task = asyncio.get_running_loop().create_task(answer(request, self._owner.parts))
+        self._questions.add(task)
+
+        def done(task: "asyncio.Task[Reply]") -> None:
+            self._questions.discard(task)
+            if not task.cancelled() and not self._hung_up:
+                self.send(task.result())
+
+        task.add_done_callback(done)
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- the exit status says more
+        self._ending = asyncio.get_running_loop().create_task(self._end())
+
+    def _on_report(self, report: Report) -> None:
+        if report.key not in self.jobs:
+            return
+        if report.state == "progress":
+            self.jobs[report.key] = report
+        else:
+            del self.jobs[report.key]
+            self.watchdog.forget_job(report.key)
+        self._owner.emit(report)
+        self._note_if_idle()
+
+    def _on_progress(self, progress: BundleProgress) -> None:
+        members = self.bundles.get(progress.number)
+        if members is None:
+            return
+        stopping = self.watchdog.stopping & members
+        progress.remove_from(members)
+        for key in stopping - members:
+            self.watchdog.forget_job(key)
+        if not members:
+            del self.bundles[progress.number]
+        self._owner.on_progress(progress)
+        self._note_if_idle()
+
+    def _note_if_idle(self) -> None:
+        if not self.load:
+            self.idle_since, self.idle_cpu = asyncio.get_running_loop().time(), 0.0
+            self._owner.on_idle(self)
+
+    async def _end(self) -> None:
+        self.leaving = True
+        status = await asyncio.to_thread(_reap, self._process, kill_at_once=not self._hung_up)
+        self._owner.on_exit(self, self._verdict or Verdict(_how(status), "crash" if self.ready else "host"))
+        if not self.gone.done():
+            self.gone.set_result(None)
+
+
+def _spawn(end: socket.socket) -> subprocess.Popen[bytes]:
+    """Start a worker. It shares our stderr. What plugins print to stdout is dropped."""
+    command = [sys.executable, "-P", "-m", "node.execution.worker", str(end.fileno()), str(os.getpid())]
+    return subprocess.Popen(  # noqa: S603 -- our own interpreter and module
+        command, pass_fds=(end.fileno(),), stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL
+    )
+
+
+def _reap(process: subprocess.Popen[bytes], *, kill_at_once: bool) -> int:
+    try:
+        return process.wait(timeout=0.2 if kill_at_once else EXIT_TIMEOUT)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        return process.wait()
+
+
+def _how(status: int) -> str:
+    try:
+        return f"killed by {signal.Signals(-status).name}" if status < 0 else f"exit status {status}"
+    except ValueError:
+        return f"signal {-status}"

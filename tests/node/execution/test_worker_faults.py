@@ -1,0 +1,228 @@
+"""Real worker processes that hang, crash, freeze or ignore a stop, and tenants that compete for them."""
+
+import asyncio
+import json
+import os
+import signal
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from msgspec.structs import replace
+
+from node.core.protocol.jobs import BundleReport, Job, JobKey, Report
+from node.execution import suspects, watchdog, worker_pool
+from node.execution.watchdog import Watchdog
+from tests.node.execution.conftest import job
+from tests.node.execution.test_runner import Desk, named
+from tests.node.transport.kit import until
+
+pytestmark = pytest.mark.processes
+
+ENDLESS: dict[str, Any] = {"total": 10**9, "size": 1, "pause": 0.02}
+MEDIUM: dict[str, Any] = {"total": 60, "size": 1, "pause": 0.02}
+
+
+class Node(Desk):
+    """A runner with one worker. Like a steward, it submits a job again if it was stopped without being asked to."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder, workers=1)
+        self.jobs: dict[str, Job] = {}
+        self.most_processes = 0
+
+    def hear(self, report: Report | BundleReport) -> None:
+        super().hear(report)
+        assert isinstance(report, Report)
+        workers = [child for child in psutil.Process().children() if child.pid not in self.strangers]
+        self.most_processes = max(self.most_processes, len(workers))
+        if report.state == "stopped" and (again := self.jobs.get(report.key.task)):
+            asyncio.get_running_loop().call_soon(self.runner.submit, replace(again, resume=report.position))
+
+    async def open(self) -> None:
+        self.strangers = {child.pid for child in psutil.Process().children()}
+        await self.runner.start()
+
+    def submit(self, task: str, tenant: str = "default", **source: Any) -> None:
+        options = {"plugin": "faulty", "pid_file": f"{task}.pid", **source}
+        self.jobs[task] = named(job(options, {"plugin": "file", "path": task}), task, tenant=tenant)
+        self.runner.submit(self.jobs[task])
+
+    def cancel(self, task: str, *, drain: bool = False) -> None:
+        self.runner.stop_job(self.jobs.pop(task).key, drain=drain)
+
+    def ends(self, task: str) -> list[Report]:
+        return [report for report in self.reports if report.key.task == task and report.state != "progress"]
+
+    async def outcome(self, task: str) -> Report:
+        """The first report that the job is done or has failed."""
+        await eventually(lambda: any(report.state != "stopped" for report in self.ends(task)))
+        return next(report for report in self.ends(task) if report.state != "stopped")
+
+    async def pid(self, task: str) -> int:
+        path = self.folder / f"{task}.pid"
+        await eventually(lambda: path.exists() and bool(path.read_text()))
+        return int(path.read_text())
+
+    async def assert_complete(self, task: str, total: int) -> None:
+        assert (await self.outcome(task)).state == "done"
+        assert json.loads((self.folder / task).read_text())[1] == list(range(1, total + 1))
+
+
+async def eventually(holds: Callable[[], bool]) -> None:
+    await until(holds, "the workers have got there", 120.0)
+
+
+@pytest.fixture
+async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+    monkeypatch.setattr(watchdog, "HANG_CPU", 1.5)
+    monkeypatch.setattr(watchdog, "RESPONSIVE", 0.75)
+    monkeypatch.setattr(suspects, "PROBATION", 0.5)
+    monkeypatch.setattr(worker_pool, "TIME_SLICE", 0.5)
+    monkeypatch.setattr(worker_pool, "DRAIN_AFTER", 0.1)
+    made = Node(tmp_path)
+    await made.open()
+    yield made
+    made.jobs.clear()
+    for pid in made.runner.processes():
+        os.kill(pid, signal.SIGKILL)
+    await made.runner.close()
+
+
+@pytest.mark.parametrize(
+    "fault", [{"fault": "backtrack"}, {"fault": "crash"}, {"fault": "crash", "seconds": 0.9}]
+)
+async def test_only_the_faulty_task_of_a_shared_worker_is_blamed(node: Node, fault: dict[str, Any]) -> None:
+    node.submit("before", **MEDIUM)
+    node.submit("faulty", **fault)
+    node.submit("after", **MEDIUM)
+    report = await node.outcome("faulty")
+    assert (report.state, report.code, report.blamed) == ("failed", "worker-died", True)
+    assert node.ends("faulty")[0].state == "stopped", "it was not blamed while it shared its worker"
+    await node.assert_complete("before", 60)
+    await node.assert_complete("after", 60)
+    assert node.most_processes == 1
+
+
+@pytest.mark.parametrize(
+    ("fault", "drain"), [("backtrack", False), ("ignore-cancel", False), ("ignore-cancel", True)]
+)
+async def test_a_worker_that_ignores_a_stop_is_killed(
+    node: Node, monkeypatch: pytest.MonkeyPatch, fault: str, *, drain: bool
+) -> None:
+    monkeypatch.setattr(watchdog, "HANG_CPU", 1e9)
+    monkeypatch.setattr(watchdog, "COMMIT_GRACE", 1e9)
+    monkeypatch.setattr(watchdog, "STOP_GRACE", 0.5)
+    node.submit("innocent", **MEDIUM)
+    node.submit("deaf", fault=fault)
+    pid = await node.pid("deaf")
+    node.cancel("deaf", drain=drain)
+    await eventually(lambda: bool(node.ends("deaf")))
+    assert [(report.state, report.blamed) for report in node.ends("deaf")] == [("stopped", False)]
+    assert not psutil.pid_exists(pid)
+    await node.assert_complete("innocent", 60)
+
+
+async def test_the_worker_of_an_abandoned_trial_is_killed(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watchdog, "HANG_CPU", 1e9)
+    monkeypatch.setattr(watchdog, "STOP_GRACE", 0.5)
+    source = {"plugin": "faulty", "fault": "backtrack", "pid_file": "try.pid"}
+    trial = asyncio.create_task(node.runner.run_in_worker(job(source, kind="try"), 1e9))
+    pid = await node.pid("try")
+    trial.cancel()
+    await eventually(lambda: not psutil.pid_exists(pid))
+
+
+async def test_a_thread_that_outlives_its_job_loses_its_worker(node: Node) -> None:
+    node.submit("leaky", fault="compute", seconds=1e9)
+    pid = await node.pid("leaky")
+    node.runner._pool.keep_warm("default")
+    node.cancel("leaky")
+    await eventually(lambda: not psutil.pid_exists(pid))
+
+
+@pytest.mark.parametrize("call", ["compute", "block"])
+async def test_a_long_call_is_not_a_hang(node: Node, call: str) -> None:
+    node.submit("slow", fault=call, seconds=1.5 * watchdog.HANG_CPU)
+    await node.assert_complete("slow", 10)
+    assert len(node.ends("slow")) == 1
+
+
+async def test_a_frozen_worker_is_replaced_without_blame(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watchdog, "HANG_BLOCKED", 1.5)
+    monkeypatch.setattr(watchdog, "MAX_FROZEN", 2.5)
+    node.submit("frozen", **MEDIUM)
+    os.kill(await node.pid("frozen"), signal.SIGSTOP)
+    await node.assert_complete("frozen", 60)
+    assert [report.state for report in node.ends("frozen")] == ["stopped", "done"]
+
+
+async def test_the_time_in_which_the_node_was_frozen_does_not_count(node: Node) -> None:
+    node.runner.submit(
+        job(
+            {"plugin": "faulty", **MEDIUM},
+            {"plugin": "file", "path": "task"},
+            spec={"limits": {"timeout": 600}},
+        )
+    )
+    await node.until(lambda: node.reports)
+    node.runner._pool.tick(asyncio.get_running_loop().time() + 86_400)
+    await node.assert_complete("task", 60)
+    assert len(node.ends("task")) == 1
+
+
+def test_a_worker_that_gets_no_cpu_does_not_hang() -> None:
+    starved, deadlocked = Watchdog(), Watchdog()
+    starved.limit_job(JobKey("task", "run", "plan"), 30)
+    assert not any(starved.check(1.0, 0.001, "running") for _ in range(3600))
+    verdict = next(filter(None, (deadlocked.check(1.0, 0.0, "sleeping") for _ in range(3600))))
+    assert verdict.fault == "hang"
+
+
+async def test_tenants_never_share_a_process_and_the_number_of_workers_is_capped(node: Node) -> None:
+    for tenant in "abc":
+        for number in range(2):
+            node.submit(f"{tenant}{number}", tenant)
+    pids = {}
+    for task in node.jobs:
+        await node.assert_complete(task, 10)
+        pids[await node.pid(task), task[0]] = task
+    assert len({pid for pid, _ in pids}) == len(pids)
+    assert node.most_processes == 1
+
+
+async def test_tenants_take_turns_if_their_jobs_never_end(node: Node) -> None:
+    node.submit("endless", "a", **ENDLESS)
+    await node.pid("endless")
+    node.submit("slow-start", "b", total=1, pause=1.2)  # it needs more than one time slice
+    await node.assert_complete("slow-start", 1)
+    reached = len(json.loads((node.folder / "endless").read_text())[1])
+    await eventually(lambda: len(json.loads((node.folder / "endless").read_text())[1]) > reached)
+    assert {report.state for report in node.ends("endless")} == {"stopped"}
+    assert node.most_processes == 1
+
+
+async def test_a_tenant_gives_up_its_second_worker_at_once(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker_pool, "TIME_SLICE", 1e9)
+    node.runner._pool._size = 2
+    node.submit("first", "a", **ENDLESS)
+    node.submit("second", "a", **ENDLESS)
+    assert await node.pid("first") != await node.pid("second")
+    node.submit("other", "b")
+    await node.assert_complete("other", 10)
+    assert len(node.ends("first") + node.ends("second")) == 1
+    assert node.most_processes == 2
+
+
+async def test_a_job_that_waits_for_a_worker_can_be_stopped(node: Node) -> None:
+    node.submit("running", "a", **ENDLESS)
+    node.submit("waiting", "b")
+    await eventually(lambda: bool(node.runner._pool._queues))
+    node.cancel("waiting")
+    assert [report.state for report in node.ends("waiting")] == ["stopped"]

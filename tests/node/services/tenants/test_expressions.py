@@ -1,0 +1,111 @@
+"""Text from the author of a task is evaluated in a worker, and a task that keeps hanging its worker is quarantined."""
+
+import asyncio
+import fnmatch
+import functools
+import re
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from node.cli.app import run
+from node.client.client import Client, ProblemError, encode
+from plugins.registry import Registry
+from tests.node.running import RunningNode, over
+from tests.node.services.alerts.inbox import configure, firing
+from tests.node.services.tenants.conftest import SMALL
+from tests.scenarios.mesh import until
+
+
+def test_only_plugins_without_expressions_and_input_run_in_the_node() -> None:
+    registry = Registry.installed()
+    inline = {
+        name
+        for kind in ("collector", "sink", "transform")
+        for name in registry.names(kind)
+        if getattr(registry.find(kind, name), "inline", False)
+    }
+    assert inline == {"bench", "discard"}
+
+
+@pytest.mark.parametrize(("name", "more"), [("once", {}), ("often", {"schedule": "every 2s"})])
+async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
+    node: RunningNode,
+    owner: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    name: str,
+    more: dict[str, Any],
+) -> None:
+    async def command(*words: str) -> str:
+        capsys.readouterr()
+        assert await asyncio.to_thread(run, list(words)) == 0
+        return capsys.readouterr().out
+
+    async def apply(pattern: str) -> None:
+        source = {"plugin": "lines", "path": "greedy.log", "pattern": pattern}
+        task = {**SMALL, "name": name, "source": source, "retry": {"delay": "10ms"}, **more}
+        (node.root / "greedy.json").write_bytes(encode(task))
+        await command("apply", str(node.root / "greedy.json"), "--yes")
+
+    async def paused() -> bool:
+        return (await owner.task(name)).state == "paused"
+
+    async def collected() -> bool:
+        return any(run.state == "succeeded" and run.records.written == 1 for run in await owner.runs(name))
+
+    monkeypatch.setattr("node.execution.watchdog.HANG_CPU", 2.0)
+    monkeypatch.setenv("COLLECT_URL", node.url)
+    await configure(owner, {"wait": 0})
+    (node.root / "greedy.log").write_text("a" * 99 + "!\n")
+    await apply("(?P<word>(a+)+)")
+    await until(paused, "the task is quarantined", 180)
+    assert "collect resume" in (await firing(owner, "quarantined")).examples[0].text
+    for words in (["show", name], ["why", name], ["list", "--name", name]):
+        assert "quarantined" in await command(*words)
+
+    await apply("(?P<word>a+)!")
+    assert await paused()
+    await command("resume", name)
+    await until(collected, "the corrected task has run", 120)
+    assert ((await owner.task(name)).next_run_at is not None) == ("schedule" in more)
+    if "schedule" in more:
+        await command("cancel", name)
+
+
+@pytest.mark.parametrize(
+    ("source", "error"),
+    [
+        ({"plugin": "http", "url": "https://example.org", "records": "[@,@]|" * 1000 + "@"}, "longer than"),
+        ({"plugin": "http", "url": "https://example.org", "records": "(" * 2000 + "@"}, "nested too deeply"),
+        ({"plugin": "http", "url": "https://example.org", "formats": {"a": "%a" * 9999}}, "longer than"),
+        ({"plugin": "lines", "path": "a", "pattern": "(" * 9999}, "not a regular expression"),
+        ({"plugin": "lines", "path": "a", "pattern": "a{99999999999999999999}"}, "not a regular expression"),
+        ({"plugin": "crawl", "urls": ["https://example.org"], "fields": {"a": ":has(" * 99}}, "parentheses"),
+    ],
+)
+async def test_text_that_is_expensive_to_compile_is_refused(
+    owner: Client, source: dict[str, Any], error: str
+) -> None:
+    with pytest.raises(ProblemError) as refused:
+        await owner.submit({**SMALL, "source": source})
+    assert error in str(refused.value.problem)
+
+
+async def test_a_submit_neither_compiles_nor_evaluates_patterns(
+    node: RunningNode, owner: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    used: list[str] = []
+
+    def record(call: Callable[..., Any], text: Any, *more: Any, **named: Any) -> Any:
+        used.append(str(text))
+        return call(text, *more, **named)
+
+    for module, name in ((re, "compile"), (fnmatch, "translate")):
+        monkeypatch.setattr(module, name, functools.partial(record, getattr(module, name)))
+    (node.root / "marked1.log").write_text("marked\n")
+    source = {"plugin": "lines", "path": "marked[0-9].*", "pattern": "(?P<marked>.*)"}
+    ended = await over(owner, (await owner.submit({**SMALL, "source": source})).id)
+    assert (ended.state, ended.run and ended.run.records.written) == ("succeeded", 1)
+    assert not [text for text in used if "marked" in text]
