@@ -37,7 +37,7 @@ from plugins.boundary import Note, find_future_limit
 from plugins.files.source import BATCH
 from plugins.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 from plugins.sql import relation
-from plugins.sql.choice import INSTANTS
+from plugins.sql.choice import INSTANTS, is_native
 from plugins.sql.connection import HARMLESS, SqlOptions, connected, paths
 from plugins.sql.database import VALUE, Database
 from plugins.sql.horizon import PendingBound, find_horizon
@@ -180,7 +180,13 @@ class SqlCollector:
     ) -> UpperBound:
         """Fix the upper bound of an incremental run. All tables share it, because they share the cursor."""
         db, latest = await self._connected(), find_future_limit(self._context.clock())
-        values = [await find_max_value(db, one, request, since, latest) for one in relations]
+        values = []
+        for one in relations:
+            paged = not is_native(
+                one.column(since.field)
+            )  # then the search pages through the rows by their key
+            adapted = one.adapt(irregular=paged and await inspect_key(db, one), index_order=True)
+            values.append(await find_max_value(db, adapted, request, since, latest))
         top = functools.reduce(ordering.highest, values)
         if top is None:
             return UpperBound(since.value, latest)

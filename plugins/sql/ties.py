@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from plugins import boundary, ordering
-from plugins.api import CollectContext, CollectRequest, ShardPlan, Since
+from plugins.api import CollectContext, CollectRequest, Permanent, ShardPlan, Since
 from plugins.boundary import BoundaryRows, Group, KeyList
 from plugins.sql.choice import INSTANTS, RowFilter, compared, is_known, is_native, is_ordinary_time, unplaced
 from plugins.sql.database import Column, Condition, Database, both, either
@@ -31,7 +31,15 @@ async def find_max_value(
         value = await Scan(
             db, relation, [replace(db.sort_key(column), select=column.select, decode=column.json)], [usable]
         ).edge(last=True)
-        return value if value is None or not timed or is_ordinary_time(value, latest) else None
+        if value is None or (timed and not is_ordinary_time(value, latest)):
+            return None
+        if (ordering.parse(value) or [ordering.STRING])[0] == ordering.STRING:
+            raise Permanent(
+                f"{relation.name}: the highest value of {column.name!r} is {value!r}, which cannot be a cursor; "
+                "correct these rows, or leave them out with a query",
+                code="field",
+            )
+        return value
     row_filter, high = _make_filter(request, latest, None), ordering.High()
     async for rows in Scan(db, relation.only(column), relation.order).values(column):
         high = high.over(value for value, _ in rows if row_filter.belongs(value) is not None)

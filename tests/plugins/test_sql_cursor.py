@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from plugins import boundary, ordering
-from plugins.api import CollectContext, Since
-from plugins.sql import horizon, source
+from plugins.api import CollectContext, Permanent, Since
+from plugins.sql import horizon, scan, source
 from plugins.sql.database import Database
 from plugins.sql.relation import Relation
 from plugins.sql.source import SqlCollector
@@ -256,6 +256,28 @@ async def test_rows_without_a_place(task: Task, index: bool, keyed: bool) -> Non
     assert task.cursor == "2024-01-07"
     task.run("UPDATE t SET at = '2024-01-07' WHERE id = 4")
     assert await task.collect() == ([2, 4, 5, 6, 7] if keyed else [4])
+
+
+@pytest.mark.parametrize("task", ["postgresql"], indirect=True)
+async def test_a_bound_that_is_not_a_number_is_refused(task: Task) -> None:
+    task.keyed = True
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at numeric(9,2))", f"{INSERT} (1, 5), (2, 'NaN')")
+    with pytest.raises(
+        Permanent, match=r"(?i)the highest value of 'at' is '?nan'?, which cannot be a cursor"
+    ):
+        await task.collect()
+
+
+@pytest.mark.parametrize("task", ["sqlite"], indirect=True)
+async def test_the_highest_value_among_rows_whose_key_is_null(
+    task: Task, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scan, "ROWS", 2)
+    task.keyed = True
+    task.run(
+        "CREATE TABLE t (k TEXT PRIMARY KEY, id, at)", f"{INSERT} (NULL, 1, 1), (NULL, 2, 2), (NULL, 3, 3)"
+    )
+    assert await task.collect() == [1, 2, 3]
 
 
 async def test_a_table_without_any_value(task: Task) -> None:
