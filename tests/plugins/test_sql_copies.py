@@ -29,6 +29,8 @@ from tests.plugins.key_types import KEY_TYPES, SETUP
 
 FIRST_SEED = int(os.environ.get("SQL_SEED", "0"))
 CASES = int(os.environ.get("SQL_CASES", "0"))
+MAX_WRITES = 40
+"""Writes during one run. Without a limit, more rows mean more statements, and so even more rows."""
 SHAPES = {
     "postgresql": ["table", "table", "index", "view", "query", "nullable", "inherited", "partitioned"],
     "mysql8": ["table", "table", "index", "view", "query", "nullable"],
@@ -63,7 +65,7 @@ class Table:
         self.session, self.random = session, random.Random(seed)
         self.name = f"t{seed}"
         self.statements: list[str] = []
-        self.writing = False
+        self.writes_left = 0
         choose, types = self.random.choice, KEY_TYPES[server]
         self.shape = choose(SHAPES[server])
         others = [name for name in types if not name.endswith("-- alone")]
@@ -83,6 +85,7 @@ class Table:
 
     def write(self) -> None:
         """Insert or update a row. The cursor value never falls, and often stays the same."""
+        self.writes_left -= 1
         self._tick += self.random.random() < 0.4
         older = [n for n, tick in self._ticks.items() if tick != self._tick]
         if not older or self.random.random() < 0.5:
@@ -189,7 +192,7 @@ def campaign(
     @contextlib.asynccontextmanager
     async def interleaved(db: Database, *, read_only: bool = False) -> AsyncIterator[None]:
         table = current.table
-        while read_only and table is not None and table.writing and table.random.random() < 0.4:
+        while read_only and table is not None and table.writes_left and table.random.random() < 0.4:
             table.write()
         async with transaction(db, read_only=read_only):
             yield
@@ -208,12 +211,12 @@ async def test_a_full_copy_has_every_row_once(campaign: Campaign) -> None:
     for seed in campaign.seeds(0):
         with campaign.case(seed, keyed=False) as (table, copy):
             before = {n for n, _ in table.select()}
-            table.writing = table.random.random() < 0.3
+            writes = table.writes_left = table.random.choice([0, 0, MAX_WRITES])
             await copy.run()
             copied = Counter(n for n, _ in copy.read().elements())
             assert not before - copied.keys(), "missing"
             assert not copied - Counter(n for n, _ in table.select()), "duplicated"
-            assert table.writing or copy.read() == table.select()
+            assert writes or copy.read() == table.select()
     assert not campaign.failures, "\n".join(campaign.failures)
 
 
@@ -222,7 +225,7 @@ async def test_an_incremental_copy_catches_up_with_a_writer(campaign: Campaign, 
     """A sink without a key keeps old versions too, but each of them only once."""
     for seed in campaign.seeds(1 + keyed, share=2):
         with campaign.case(seed, keyed=keyed, identified=not keyed) as (table, copy):
-            for table.writing in (True, True, False):
+            for table.writes_left in (MAX_WRITES, MAX_WRITES, 0):
                 await copy.run("at")
             copied, source = copy.read(), table.select()
             assert not source - copied, "missing"
