@@ -162,7 +162,11 @@ class MongoSink:
             if erasure.plan:
                 return count
             await verify.note_deleted(target, count)
-            return (await target.delete_many(wanted)).deleted_count
+            deleted = (await target.delete_many(wanted)).deleted_count
+            await verify.note_deleted(
+                target, deleted
+            )  # again, because a publish may have counted them meanwhile
+            return deleted
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
         with explained(self._options):

@@ -41,6 +41,7 @@ class Verifier:
 
     async def record_counts(self) -> None:
         """Record the present size of the task's tables. Needs a transaction."""
+        await self._state.rows(COUNTS, "name", self._db.lock)  # wait for an erasure that is deleting rows
         for name in sorted({name for (name,) in await self._state.rows(TABLES, "name")}):
             row = {"name": name, "min_rows": await self._count_rows(name)}
             await self._state.put(COUNTS, row, "task", "target", "name")

@@ -183,6 +183,19 @@ async def test_lost_commit_records_cause_no_duplicates(copy: Copy) -> None:
 
 
 @on("sqlite")
+async def test_a_full_refresh_does_not_add_to_rows_whose_state_is_lost(copy: Copy) -> None:
+    copy.grow()
+    await copy.submit(**INCREMENTAL)
+    copy.destination.restore({"orders": copy.destination.backup()["orders"]})
+    task = await copy.run("--full-refresh")
+    assert "has rows from elsewhere" in (task.reason or "")
+    assert copy.destination.ids() == copy.ids
+    copy.destination.delete_published()
+    await copy.command("retry", copy.name)
+    copy.assert_complete(await copy.wait())
+
+
+@on("sqlite")
 async def test_the_loss_of_an_empty_run_is_no_gap(copy: Copy) -> None:
     copy.grow()
     await copy.submit(**INCREMENTAL)

@@ -41,15 +41,17 @@ def summarize_past(work: LiveTask, run: LiveRun, mesh_id: str) -> TaskPast:
     published.pop(own, None)
     last_run = max(published, default="")
     with_records = max((name for name, (has_records, _) in published.items() if has_records), default="")
-    asked = [
-        run.request,
-        *(request for request in work.desired.requests if request.run == run.request.origin),
-    ]
     return replace(
         identify_task(work.entry, mesh_id),
         last_run=last_run,
         last_run_with_records=with_records,
         checked=not with_records or published[with_records][1],
         later_runs=tuple(sorted(name for name in attempted if name > last_run)),
-        accept_sink=any(request.arguments.get("accept_sink") for request in asked),
+        accept_sink=has_option(work, run, "accept_sink"),
     )
+
+
+def has_option(work: LiveTask, run: LiveRun, option: str) -> bool:
+    """Tell whether the user gave this option to the run, or to the run that it retries."""
+    retried = (request for request in work.desired.requests if request.run == run.request.origin)
+    return any(request.arguments.get(option) for request in (run.request, *retried))

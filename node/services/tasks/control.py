@@ -95,9 +95,10 @@ class Controls:
         if action == "run":
             if state in ("running", "pending"):
                 raise refuse(409, "running", f"the task is {state}; run it again when this run has ended")
-            refresh = details.get("full_refresh")
-            facts = [wish("replace", full_refresh(reader, self.registry))] if refresh else []
-            values = {"accept_sink": True} if refresh or details.get("accept_sink") else {}
+            facts, values = [], {name: True for name, given in details.items() if given}
+            if "full_refresh" in values:
+                facts.append(wish("replace", full_refresh(reader, self.registry)))
+                values["accept_sink"] = True
             return [*facts, wish("run", values, run_name("run", reader, f"{reader.id}|{arguments['key']}"))]
         if action == "patch":
             names = {"priority": "priority", "limits": "limits", "retry": "retry-policy"}
