@@ -135,11 +135,12 @@ class Batch:
             self._meet(self.content, self.created_ms, self.origin)
             self._meet(part.content, part.created_ms, part.origin)
         place = Place(part.created_ms, part.origin, key, segment)
-        first, times = min(self.parts.values(), default=None), {self.created_ms, part.created_ms}
+        first, known_ms = min(self.parts.values(), default=None), self.created_ms
         if first is None or place[:3] < first[:3]:
             self.created_ms, self.origin, self.key = part.created_ms, part.origin, part.key
             self.roots, self.content = part.roots, part.content
-        self.also_created_ms = tuple(sorted(times.union(self.also_created_ms) - {self.created_ms}))
+        if part.created_ms != known_ms:
+            self.also_created_ms = tuple(sorted({*self.also_created_ms, max(known_ms, part.created_ms)}))
         self.segment = min(self.segment, segment)
         self.count = max(self.count, part.count)
         self.present.update(range(part.start, part.start + len(part.specs)))

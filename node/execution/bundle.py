@@ -11,7 +11,7 @@ point. It costs a second read of the source, so sources that cannot be read agai
 import asyncio
 import functools
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -23,7 +23,7 @@ from node.execution.pipeline import finish
 from node.execution.plugins import JobPlugins, PluginHost
 from node.execution.sink_check import SinkConflict, is_verifiable, verify_sink
 from node.spec.shape import Shape
-from plugins.api import Batch, PositionMoved, RecordError, RecordsRefused, Sink
+from plugins.api import Batch, PositionMoved, RecordError, RecordsRefused, Sink, VerifiableSink
 
 _EMPTY = Batch("", [], None, None)
 
@@ -141,7 +141,7 @@ class BundleRun:
         await sink.initialize(self._sink_setup)
         try:
             if self._verifiable:
-                await verify_sink(self.plugins, 0, sink, task=task)
+                await verify_sink(self.plugins, 0, cast("VerifiableSink", sink), task=task)
             if await sink.open(replace(self._to_open, task=task, stream=stream)) is not None:
                 return False
             batch = await self._read(task, options)

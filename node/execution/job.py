@@ -12,7 +12,7 @@ import errno
 import re
 import traceback
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -23,7 +23,7 @@ from node.execution.pipeline import Pipeline
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.progress import Progress
 from node.execution.secrets import clean, scrub
-from node.execution.sink_check import ShardsLost, SinkConflict, require_shards, verify_sink
+from node.execution.sink_check import ShardsLost, SinkConflict, is_verifiable, require_shards, verify_sink
 from node.execution.trial import short_sample
 from plugins.api import (
     CollectError,
@@ -62,6 +62,7 @@ class JobRun:
         "_emit",
         "_host",
         "_pipeline",
+        "_sinks",
         "_started",
         "_step",
         "control",
@@ -77,6 +78,8 @@ class JobRun:
         self._host = host
         self._emit = emit
         self._pipeline: Pipeline | None = None
+        self._sinks: tuple[Sink, ...] = ()
+        """The sinks that this job plans with or publishes. A pipeline has its own."""
         self._started = host.monotonic()
         timeout = plugins.spec.limits.timeout
         self._deadline = None if timeout is None else self._started + timeout
@@ -139,8 +142,7 @@ class JobRun:
             case "solo":
                 return await self._shard(publish=True)
             case "publish":
-                reported = dict(zip(self.job.shards, self.job.positions, strict=False))
-                await self._publish(self.job.shards, self.job.records, reported)
+                await self._publish(self.job.shards, self.job.records)
                 return {"state": "done"}
             case "warm":
                 await self.control.wait(self._warm)
@@ -199,11 +201,11 @@ class JobRun:
             return self._ended()
         _check(plans)
         plan = FixedPlan(tuple(plans), self.job.since, getattr(collector, "notes", {}))
-        async with contextlib.AsyncExitStack() as stack:
-            plan = await self._agreed(plan, await self._check_sinks(stack, {}))
+        await self._create_verified_sinks()
+        plan = await self._agreed(plan)
         return {"state": "planned", "plans": plan.shards, "since": plan.since, "notes": plan.notes}
 
-    async def _agreed(self, plan: FixedPlan, sinks: Sequence[Sink]) -> FixedPlan:
+    async def _agreed(self, plan: FixedPlan) -> FixedPlan:
         """The plan of this run. The first plan stored in the sink wins.
 
         On both sides of a network partition a steward may plan the same run. The source, or the number of nodes, may
@@ -211,7 +213,7 @@ class JobRun:
         the plan is stored in the sink as the position of a shard named "plan", which only one side can move from
         null.
         """
-        for index, sink in enumerate(sinks):
+        for index, sink in enumerate(self._sinks):
             if sink.effect is not Effect.EXACTLY_ONCE:
                 continue
             self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
@@ -239,30 +241,35 @@ class JobRun:
             if self.control.stop_reason is StopReason.STOP:
                 return self._ended()
             self.control.shielded = True  # do not stop half-way through publishing
-            await self._publish(("0",), progress.records, {"0": position_digest(progress.position)})
+            await self._publish(("0",), progress.records)
         return {"state": "done"}
 
     def _unusable(self, progress: Progress) -> str:
         counts = progress.counts
         return unusable(counts.read, progress.records, counts.drops, least=self.job.least)
 
-    async def _publish(self, shards: Sequence[str], records: int, reported: Mapping[str, int]) -> None:
-        """Check all sinks before any of them publishes. `reported`: shard -> the digest of its last position."""
-        async with contextlib.AsyncExitStack() as stack:
-            for index, sink in enumerate(await self._check_sinks(stack, reported)):
-                self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
-                await sink.publish(self.plugins.summary(index, shards, records))
+    async def _publish(self, shards: Sequence[str], records: int) -> None:
+        """Check all sinks before any of them publishes."""
+        await self._create_verified_sinks()
+        for index, sink in enumerate(self._sinks):
+            self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
+            await sink.publish(self.plugins.summary(index, shards, records))
 
-    async def _check_sinks(self, stack: contextlib.AsyncExitStack, reported: Mapping[str, int]) -> list[Sink]:
-        """Create the sinks and compare them with what the mesh knows. `stack` shuts them down."""
-        sinks = []
+    async def _create_verified_sinks(self) -> None:
+        """Create the sinks, and compare them with what the mesh knows. They are shut down when the job ends."""
         for index, chosen in enumerate(self.plugins.spec.sink):
             self._step = f"sink {chosen['plugin']}"
-            sinks.append(sink := await self.plugins.sink(index))
-            stack.push_async_callback(sink.shutdown)
-            await verify_sink(self.plugins, index, sink)
-            await require_shards(self.plugins, index, sink, reported)
-        return sinks
+            sink = await self.plugins.sink(index)
+            self._sinks += (sink,)
+            if is_verifiable(sink):
+                await verify_sink(self.plugins, index, sink)
+                await require_shards(self.plugins, index, sink, self._reported_positions())
+
+    def _reported_positions(self) -> dict[str, int]:
+        """Map each finished shard to the digest of its last position."""
+        if self._pipeline is not None:
+            return {"0": position_digest(self._pipeline.progress.position)}
+        return dict(zip(self.job.shards, self.job.positions, strict=False))  # an older steward sends none
 
     def _ended(self) -> dict[str, Any]:
         """The last report of a job that was asked to stop early."""
@@ -282,12 +289,14 @@ class JobRun:
         return fields
 
     async def _close(self) -> None:
-        if self._pipeline is None:
-            return
-        try:
-            await self._pipeline.close()
-        except Exception as error:  # noqa: BLE001 -- committed rows are safe whatever happens here
-            self._host.log("a plugin failed to close", task=self.job.key.task, error=type(error).__name__)
+        closers = [sink.shutdown for sink in self._sinks]
+        if self._pipeline is not None:
+            closers += [self._pipeline.close]
+        for close in closers:
+            try:
+                await close()
+            except Exception as error:  # noqa: BLE001 -- committed rows are safe whatever happens here
+                self._host.log("a plugin failed to close", task=self.job.key.task, error=type(error).__name__)
 
 
 def failed(error: BaseException, step: str, plugins: JobPlugins, host: PluginHost) -> dict[str, Any]:

@@ -134,10 +134,9 @@ class Pipeline:
         self._step, self._first = "", True
         await self._sinks.open()
         self._lap("sinks")
-        committed = max(self._plugins.job.records, self.progress.records)
+        went_back = self._sinks.held is not None and self._has_lost_commits(self._sinks.held)
         self.progress.opened(self._sinks.held, self._sinks.high)
-        went_back = self._sinks.held is not None and self._sinks.held < committed
-        if went_back and not self._plugins.replays and not same(self._sinks.least, self.progress.position):
+        if went_back and not self._plugins.replays:
             raise explain_lost_commits(self._plugins)
         if self._plugins.job.key.kind == "shard":  # not solo jobs: they may be tiny and many
             self.progress.report(self._now())
@@ -151,6 +150,11 @@ class Pipeline:
                 self.done = True
                 return
             self._first = False
+
+    def _has_lost_commits(self, held: int) -> bool:
+        """Tell whether the last sink, which holds this many records, is behind what the shard has reported."""
+        committed = max(self._plugins.job.records, self.progress.records)
+        return held < committed and not same(self._sinks.least, self.progress.position)
 
     def _start(self) -> Position:
         """The position to read from.

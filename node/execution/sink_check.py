@@ -175,13 +175,13 @@ def is_verifiable(sink: Any) -> TypeGuard[VerifiableSink]:
     return hasattr(sink, "read_history")  # `isinstance` with a Protocol is slow
 
 
-async def verify_sink(plugins: JobPlugins, index: int, sink: Any, *, task: str = "") -> None:
+async def verify_sink(plugins: JobPlugins, index: int, sink: VerifiableSink, *, task: str = "") -> None:
     """Check the sink against the task's past, and store the task's identity there. Raises SinkConflict.
 
     `task`: the id of a member of a bundle.
     """
     job, past, task = plugins.job, plugins.job.past, task or plugins.job.key.task
-    if past is None or not is_verifiable(sink):
+    if past is None:
         return
     facts = await _read_facts(plugins, index, sink, task)
     if conflict := find_conflict(job, plugins.spec, past, facts):
@@ -231,13 +231,15 @@ def _decode_identity(text: str) -> TaskIdentity | None:
         return None
 
 
-async def require_shards(plugins: JobPlugins, index: int, sink: Any, reported: Mapping[str, int]) -> None:
+async def require_shards(
+    plugins: JobPlugins, index: int, sink: VerifiableSink, reported: Mapping[str, int]
+) -> None:
     """Raise ShardsLost unless the sink has every shard at the position that the shard reported.
 
     `reported`: shard -> `position_digest`. A queue cannot deliver lost records again, so it raises SinkConflict.
     """
     job, past = plugins.job, plugins.job.past
-    if past is None or not reported or not is_verifiable(sink):
+    if past is None or not reported:
         return
     if not plugins.replays and (past.accept_sink or index < len(plugins.spec.sink) - 1):
         return  # with a queue, only the last sink is certain to be at the reported position

@@ -21,7 +21,7 @@ import msgspec
 
 from node.execution.dead_letters import DeadLetters, RejectStep
 from node.execution.plugins import JobPlugins
-from node.execution.sink_check import verify_sink
+from node.execution.sink_check import is_verifiable, verify_sink
 from plugins.api import Batch, Permanent, Position, RecordError, RecordsRefused, Sink
 
 
@@ -127,7 +127,8 @@ class ShardSinks:
             )
             sink = ShardSink(plugin, self.step, 1 + len(spec.transform) + index, earlier_rejects)
             self._all.append(sink)
-            await verify_sink(self._plugins, index, plugin)
+            if is_verifiable(plugin):
+                await verify_sink(self._plugins, index, plugin)
             sink.position = await plugin.open(self._plugins.sink_context(index))
         self.held = getattr(self._all[-1].plugin, "held", None)
         self.high = getattr(self._all[-1].plugin, "high", None)
