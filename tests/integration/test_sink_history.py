@@ -229,13 +229,13 @@ async def _resume(copy: Copy) -> Task:
 
 
 async def _start_slowly(copy: Copy, **more: Any) -> None:
-    """The first of two files takes a moment, and the second takes minutes until `_resume`."""
-    copy.ids = list(range(3000))
+    """The first of two files takes a moment, and the second takes a minute, unless `_resume` lifts the rate."""
+    copy.ids = list(range(600))
     for part, ids in enumerate([copy.ids[:5], copy.ids[5:]]):
         lines = "".join(json.dumps({"id": n}) + "\n" for n in ids)
         (copy.node.root / f"{copy.name}-{part}.jsonl").write_text(lines)
     source = {"plugin": "jsonl", "path": f"{copy.name}-*.jsonl"}
-    await copy.start(source=source, limits={"rate": 50, "concurrency": 1, "shards": 2}, **more)
+    await copy.start(source=source, limits={"rate": 10, "concurrency": 1, "shards": 2}, **more)
     await _pause_after_a_shard(copy)
 
 
