@@ -24,7 +24,7 @@ from node.spec.shape import Shape
 from node.spec.sinks import split_sinks
 from node.spec.units import with_numbers
 from plugins.files.sink import SUFFIXES
-from plugins.options import find_ignored
+from plugins.options import Usage, find_ignored
 from plugins.registry import Registry
 from plugins.tree import fixed, is_pattern, matches
 
@@ -53,14 +53,20 @@ class Checked(msgspec.Struct, frozen=True):
 
 
 class Precedent(msgspec.Struct, frozen=True):
-    """A task that passed. For a task with the same shape, only the source's options need checking."""
+    """A task that passed. For a task with the same shape, only the source's options need checking.
+
+    `usage`: how these tasks use their source. None if the source has no options that it could ignore.
+    """
 
     shape: Shape
     spec: TaskSpec
+    usage: Usage | None
 
     def check(self, text: bytes) -> Checked | None:
         """None if this JSON text needs the full check. Paths, programs and secrets always do."""
-        if (found := self.shape.source_of(text)) is None or find_ignored(found[1], describe_usage(self.spec)):
+        if (found := self.shape.source_of(text)) is None or (
+            self.usage and find_ignored(found[1], self.usage)
+        ):
             return None
         spec = msgspec.structs.replace(self.spec, source=found[0])
         data = _ENCODER.encode(spec)
@@ -136,8 +142,9 @@ class SpecChecker:
         )
         if checked.name is not None or names_more:
             return None
+        usage = describe_usage(checked.spec) if hasattr(collector.Options, "find_ignored") else None
         try:
-            return Precedent(Shape(text, collector), checked.spec)
+            return Precedent(Shape(text, collector), checked.spec, usage)
         except RecursionError:  # the text has a key twice, and the first value was not checked
             return None
 
