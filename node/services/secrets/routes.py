@@ -1,6 +1,5 @@
 """/v1/secrets: which secrets the nodes have, and where they may go. Values are never returned."""
 
-import re
 from typing import Annotated
 
 from aiohttp import web
@@ -16,7 +15,7 @@ from node.services.secrets.mesh_secrets import MeshSecrets
 from node.spec.isolation import owns_secret
 from node.spec.model import Section
 from node.spec.problems import MASK, Problems
-from plugins.hosts import InvalidHost, normalize_pattern
+from plugins.hosts import InvalidHost, normalize_host
 
 LONGEST = 64 * 1024
 """Maximum characters in a value. Certificates and keys have a few thousand."""
@@ -24,9 +23,11 @@ OF_A_TENANT = 200
 """Maximum secrets per tenant. Every node sends all others the names and hosts of its secrets."""
 MOST_HOSTS = 4096
 """Maximum characters in all hosts of a secret together."""
-_HOST = re.compile(r"(\*\.)?[\w-]+(\.[\w-]+)*|[0-9a-f:]+")
+_HOST_NAME = r"^(?=.{1,253}$)(\*\.)?([\w-]{1,63}\.)*(?![0-9]+$|0[xX][0-9a-fA-F]*$)[\w-]{1,63}$"
+_HOST_FORMS = [{"type": "string", "pattern": _HOST_NAME}, {"format": "ipv4"}, {"format": "ipv6"}]
+"""Describes in OpenAPI what `_is_pattern` accepts."""
 
-_Host = Annotated[str, Meta(extra_json_schema={"pattern": f"^({_HOST.pattern})$"})]
+_Host = Annotated[str, Meta(extra_json_schema={"anyOf": _HOST_FORMS})]
 
 
 class SecretBody(Section):
@@ -99,10 +100,10 @@ async def _body(request: web.Request) -> SecretBody:
 
 def _is_pattern(host: str) -> bool:
     try:
-        normalize_pattern(host)
+        normalize_host(f"x{host[1:]}" if host.startswith("*.") else host, http=True)
     except InvalidHost:
         return False
-    return _HOST.fullmatch(host) is not None
+    return True
 
 
 _PATH = "/v1/secrets/{name}"

@@ -33,6 +33,8 @@ def values(schema: dict[str, Any]) -> st.SearchStrategy[Any]:
         return st.one_of(*map(values, schema["anyOf"]))
     if schema.get("format") == "cidr":
         return st.ip_addresses().map(str)
+    if schema.get("format") in ("ipv4", "ipv6"):
+        return st.ip_addresses(v=4 if schema["format"] == "ipv4" else 6).map(str)
     if "enum" in schema:
         return st.sampled_from(schema["enum"])
     kinds = schema.get("type", ["string", "number"])
