@@ -140,7 +140,7 @@ def check_hosts(field: str, url: str) -> list[str]:
 def check_url(field: str, url: str, schemes: Iterable[str], example: str) -> SplitResult:
     """The parts of a server's URL. Raises InvalidOption if the URL is invalid or contains a password."""
     scheme, _, rest = url.partition("://")
-    if scheme.lower() not in schemes or not rest:
+    if scheme.lower() not in schemes or not rest.partition("/")[0]:
         raise InvalidOption(
             field, f"must be a URL like {example}", allowed=[f"{name}://" for name in schemes]
         )

@@ -55,6 +55,7 @@ BEFORE = {
     "alert normal": ["submit unusual.toml --wait"],
     "move orders": ["submit moving.toml --wait"],
     "delete old-orders": ["restore vault --identity backup.key --task orders --prefix old-"],
+    "state reset products": ["submit products.toml"],
     "top": ["submit weather.toml"],
 }
 """What has to happen first."""
@@ -96,6 +97,8 @@ FILES = {
     "moving.toml": WEATHER.replace("weather", "moving"),
     "unusual.toml": 'name = "unusual"\nsource = {plugin = "bench", records = 7}\nsink.plugin = "discard"\n'
     "expect.max_records = 5",
+    "products.toml": 'name = "products"\nschedule = "0 0 1 1 *"\nsink.plugin = "discard"\n'
+    'source = {plugin = "crawl", urls = ["https://shop.example.org/"]}',
     "token.txt": "guest",
     "python": f'#!/bin/sh\nexec "{sys.executable}" "$@" --without-pip',
 }
@@ -250,6 +253,8 @@ def reader(
             node.run(ready(node.app))
         site = stack.enter_context(_on(lab, serving()))
         site.handler = shop.site
+        crawl = Path("products.toml")
+        crawl.write_text(crawl.read_text().replace("https://shop.example.org", site.url("")))
         yield Reader(terminal, lab, site.url(""))
 
 

@@ -77,6 +77,10 @@ async def run(source: MongoCollector, request: CollectRequest) -> None:
         ("db.example.org/shop", "/url: must be a URL like mongodb://user@host:27017/database"),
         ("mongodb:///shop", "/url: must be a URL like mongodb://user@host:27017/database"),
         ("mongodb://ann:pa55@db.example.org/shop", "/url: contains a password"),
+        (
+            "mongodb://db.example.org/shop?tsl=true",
+            "/url: has the driver option 'tsl', which is not allowed or not with this value",
+        ),
         ("mongodb://ann@db.example.org", "/url: names no database"),
     ],
 )
@@ -101,8 +105,8 @@ async def test_errors_that_name_the_remedy(mongodb: str) -> None:
     assert (await failure(wrong, full())).startswith("refused: orders: ")
     private = msgspec.structs.replace(context(url=url), network=NetworkRules())
     assert (await failure(private)).startswith("network: host '127.0.0.1' has the address 127.0.0.1")
-    unknown = context(url=f"{url}?tsl=true")
-    assert (await failure(unknown)).startswith("options: url: ")
+    invalid = context(url=f"{url}?tls=maybe")
+    assert (await failure(invalid)).startswith("options: url: ")
 
 
 async def test_a_refused_login(tmp_path: Path) -> None:

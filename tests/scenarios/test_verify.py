@@ -203,4 +203,5 @@ async def test_a_node_that_does_not_answer_is_said(tmp_path: Path) -> None:
             node.send(signal.SIGTERM)
             await node.ended()
         code, findings, summary = await verify(alive)
-        assert (code, findings, summary["nodes"]) == (0, [], 1)
+        assert (code, summary["nodes"], summary["differences"]) == (3, 1, 0)
+        assert [finding["kind"] for finding in findings] == ["unchecked", "unchecked"]
