@@ -82,7 +82,10 @@ class Mongo:
             from pymongo import AsyncMongoClient
             from pymongo.asynchronous.uri_parser import parse_uri
 
-            given = await parse_uri(self._options.url)
+            try:
+                given = await parse_uri(self._options.url)
+            except ValueError as error:
+                raise Permanent(f"url: {error}", code="options") from None
             for address in given["nodelist"] if self._network else ():
                 await self._check(address)
             defaults: dict[str, Any] = {
