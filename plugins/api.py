@@ -313,6 +313,7 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     """A run to publish. `shards`: the keys of its finished shards. `replaces`: the run replaces the earlier runs.
 
     `complete` False: other shards of the run are still missing. It may be published again with more shards.
+    `key`: the fields that identify a record, if the sink upserts.
     """
 
     task: str
@@ -323,6 +324,7 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     complete: bool = True
     replaces: bool = False
     token: Token = (0, "", 0)
+    key: Sequence[str] = ()
 
 
 class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):

@@ -251,7 +251,7 @@ class JobPlugins:
 
     def summary(self, index: int, shards: Sequence[str], records: int) -> RunSummary:
         """The summary of the run that this sink is to publish."""
-        job = self.job
+        job, chosen = self.job, self.spec.sink[index]
         return RunSummary(
             task=job.key.task,
             run=job.sink_run,
@@ -261,6 +261,7 @@ class JobPlugins:
             complete=job.complete,
             replaces=self._replaces(index),
             token=job.token,
+            key=chosen.get("key", ()) if chosen.get("mode") == "upsert" else (),
         )
 
     def _replaces(self, index: int) -> bool:

@@ -22,6 +22,8 @@ class Claim(enum.StrEnum):
 
     OPENED = "opened"
     """It has named the table as a destination. Version 1.0.0 stored no claims, so its tables lack this one."""
+    JOINED = "joined"
+    """It has begun to upsert into a table that already had rows."""
     PUBLISHED = "published"
     """It has published a run into the table, so a later full run may replace the rows."""
     WROTE = "wrote"
@@ -76,6 +78,20 @@ class Ownership:
                 f"{self._db.on_conflict(_FIELDS, _FIELDS)}",
                 *(self._task, name, claim.value, column),
             )
+
+    async def note_existing_rows(self, name: str) -> None:
+        """Store whether the table has rows before the task's first upsert. Call it outside of transactions."""
+        if self.has(name, Claim.OPENED) or await self._fitter.table(name) is None:
+            return
+        if await self._db.rows(f"SELECT 1 FROM {self._fitter.place(name)} LIMIT 1"):
+            await self.refresh()  # another shard may have written them, but only after it stored `OPENED`
+            if not self.has(name, Claim.OPENED):
+                async with self._db.transaction():
+                    await self.add(name, Claim.JOINED)
+
+    async def is_shared(self, name: str) -> bool:
+        """Tell whether the table may have rows from before this task, or from another task."""
+        return self.has(name, Claim.JOINED) or bool(await self._state.find_other_writer(name))
 
     async def claim_fields(self, name: str, fields: Collection[str]) -> None:
         """Store that the task writes these fields, and that it creates those that have no column yet."""

@@ -73,7 +73,7 @@ class Publisher:
                 names |= {
                     name for name in await self._list_tables() if self._ownership.has(name, Claim.PUBLISHED)
                 }
-            await self._transfer.replace(sorted(names), shards, first=first)
+            await self._transfer.replace(sorted(names), shards, first=first, key=run.key)
         else:
             await self._transfer.append(shards)
         for name, _ in tables:

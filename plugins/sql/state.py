@@ -106,17 +106,21 @@ class State:
     async def claim(self, name: str) -> None:
         """Raises Permanent if another task fills the table. Without a key, their rows could not be told apart."""
         task = self._own["task"]
-        rows = await self._db.rows(
-            f"SELECT task FROM {self.places[TABLES]} WHERE name = {VALUE} AND task <> {VALUE} LIMIT 1",
-            name,
-            task,
-        )
-        if rows:
+        if other := await self.find_other_writer(name):
             raise Permanent(
-                f"table {name!r} of {self._db.where} belongs to task {rows[0][0]}, so task {task} cannot write there; "
+                f"table {name!r} of {self._db.where} belongs to task {other}, so task {task} cannot write there; "
                 "choose another table, or use mode upsert with a key",
                 code="table-taken",
             )
+
+    async def find_other_writer(self, name: str) -> str:
+        """Return another task that fills the table, or "" if there is none."""
+        rows = await self._db.rows(
+            f"SELECT task FROM {self.places[TABLES]} WHERE name = {VALUE} AND task <> {VALUE} LIMIT 1",
+            name,
+            self._own["task"],
+        )
+        return rows[0][0] if rows else ""
 
     async def fence(self, context: SinkContext) -> None:
         """Raises Permanent if a newer run has opened the target. None can do so before this transaction ends."""

@@ -40,12 +40,21 @@ class Transfer:
         for name in await find_references(self._fitter, names) if len(names) > 1 else names:
             await self._insert(name, shards, ())
 
-    async def replace(self, names: Sequence[str], shards: Condition, *, first: bool) -> None:
-        """Replace the rows of these tables by their staged rows, if any. `first`: the task's first published run."""
+    async def replace(
+        self, names: Sequence[str], shards: Condition, *, first: bool, key: Sequence[str]
+    ) -> None:
+        """Replace the rows of these tables by their staged rows, if any. `first`: the task's first published run.
+
+        `key`: that of an upsert, which may share a table. It cannot tell its own rows from the others there, so it
+        updates the rows with the same key and deletes none.
+        """
         existing = [name for name in names if await self._fitter.table(name) is not None]
         references = await find_references(self._fitter, existing)
         merge_keys = {}
         for name, keys in reversed(references.items()):
+            if key and await self._ownership.is_shared(name):
+                merge_keys[name] = key
+                continue
             if first or not self._ownership.has(name, Claim.PUBLISHED):
                 await self._check_empty(name)
             merge_keys[name] = await self._delete_replaced(name, keys, shards)

@@ -148,6 +148,8 @@ class Writer:
             digest = hashlib.blake2b(f"{task}\0{run}\0{name}".encode(), digest_size=8).hexdigest()
             staging = f"_collect_{digest}" if self._staged else ""
             self._fitter.check_names(name, ())
+            if self._key:
+                await self._ownership.note_existing_rows(name)
             async with self._db.transaction():
                 if not self._key:
                     await self._state.claim(name)
