@@ -55,6 +55,7 @@ class SinkFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     `missing`: describes published records that are gone. `has_leftovers`: the sink has no identity, but has commits
     under the id of a first run that has not begun. `deduplicates`: a repeated run stores nothing twice.
+    `replayable`: the source can deliver the sink's records again.
     """
 
     history: SinkHistory
@@ -62,6 +63,7 @@ class SinkFacts(msgspec.Struct, frozen=True, kw_only=True):
     missing: str = ""
     has_leftovers: bool = False
     deduplicates: bool = False
+    replayable: bool = True
 
 
 class Conflict(msgspec.Struct, frozen=True):
@@ -95,10 +97,23 @@ class ShardsLost(Retryable):
 
 def find_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> Conflict | None:
     """Decide whether the run may write to the sink. Returns None if it may."""
+    conflict = _compare(job, spec, past, sink)
+    if conflict is None:
+        return None
+    # The first run of a newer generation replaces what the sink has. Only a run that starts over may do that.
+    replaces = sink.history.run and sink.history.generation < job.generation
+    if replaces and past.last_run and job.mode != "full":
+        if sink.replayable:
+            return msgspec.structs.replace(conflict, acceptance="")
+        conflict = msgspec.structs.replace(conflict, acceptance="accept the gap and delete its older records")
+    elif conflict.acceptance and (replaces or job.mode == "full"):
+        conflict = msgspec.structs.replace(conflict, acceptance="take it over and replace its records")
+    return None if past.accept_sink and conflict.acceptance else conflict
+
+
+def _compare(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> Conflict | None:
     history, identity = sink.history, sink.identity
     superseded = _newest_generation(sink) > job.generation
-    if past.accept_sink and not superseded:
-        return None
     unknown = _has_unknown_run(job, past, sink)
     # Version 1.0.0 stored no identity. The id of a task without a name is random, so such a sink is its own.
     suspicious = spec.name is not None and (unknown or sink.has_leftovers)
@@ -220,6 +235,7 @@ async def _read_facts(plugins: JobPlugins, index: int, sink: VerifiableSink, tas
         missing=missing,
         has_leftovers=has_leftovers,
         deduplicates=spec.sink[index].get("mode") == "upsert" or not plugins.replays,
+        replayable=plugins.replays,
     )
 
 
@@ -270,9 +286,10 @@ def _explain(plugins: JobPlugins, conflict: Conflict, generation: int) -> SinkCo
         command += f" --tenant {spec.tenant}"
     sentences = [conflict.reason]
     if plugins.replays:
-        sentences.append(
-            f"To collect everything again and replace its records, run `{command} --full-refresh`"
-        )
+        refresh = "collect everything again and replace its records"
+        if spec.mode == "range":
+            refresh = "collect the task's current range again and delete the records of all other ranges"
+        sentences.append(f"To {refresh}, run `{command} --full-refresh`")
     if conflict.acceptance:
         sentences.append(f"To {conflict.acceptance}, run `{command} --accept-sink`")
     return SinkConflict(". ".join(sentences), code=conflict.code, generation=generation)

@@ -45,7 +45,7 @@ def find_last_run(store: Store, manifest: bytes | None) -> tuple[int, str]:
     runs = [(listed.generation, run) for run in listed.runs if safe(run) in folders]
     newest = max(runs, default=(0, ""))
     # A publish writes its marker first, and may have been interrupted before the manifest.
-    later = [read_marker(store, folder) for folder in folders if folder > safe(newest[1])]
+    later = [read_marker(store, folder) for folder in folders if not runs or folder > safe(newest[1])]
     return max([newest, *((marker.generation, marker.run) for marker in later if marker)])
 
 

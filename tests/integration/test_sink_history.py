@@ -189,10 +189,56 @@ async def test_a_full_refresh_does_not_add_to_rows_whose_state_is_lost(copy: Cop
     copy.destination.restore({"orders": copy.destination.backup()["orders"]})
     task = await copy.run("--full-refresh")
     assert "has rows from elsewhere" in (task.reason or "")
+    assert "has rows from elsewhere" in ((await copy.run()).reason or "")
     assert copy.destination.ids() == copy.ids
     copy.destination.delete_published()
     await copy.command("retry", copy.name)
     copy.assert_complete(await copy.wait())
+
+
+@on("sqlite", "postgresql", "mariadb")
+async def test_a_full_refresh_keeps_the_rows_of_other_writers(copy: Copy) -> None:
+    other, keyed = Copy(copy.node, copy.destination), {**copy.destination.sink, "key": ["id"]}
+    other.ids = [0] * 100  # its ids begin after these
+    expected = copy.grow() + other.grow()
+    for task in (copy, other):
+        await task.submit(**INCREMENTAL, sink=keyed)
+    for task in (copy, other):
+        expected += task.grow()
+        assert (await task.run("--full-refresh")).state == "succeeded"
+        assert copy.destination.ids() == sorted(expected)
+
+
+@on("sqlite")
+async def test_a_full_refresh_keeps_the_rows_from_before_the_task(copy: Copy) -> None:
+    with contextlib.closing(sqlite3.connect(copy.node.root / copy.destination.sink["path"])) as db:
+        db.executescript("CREATE TABLE orders (id INTEGER PRIMARY KEY); INSERT INTO orders VALUES (0)")
+    copy.grow()
+    await copy.submit(**INCREMENTAL, sink={**copy.destination.sink, "key": ["id"]})
+    assert (await copy.run("--full-refresh")).state == "succeeded"
+    assert copy.destination.ids() == [0, *copy.ids]
+
+
+@on("folder", "sqlite")
+async def test_accepting_a_sink_never_replaces_its_records(copy: Copy) -> None:
+    first = copy.grow()
+    await copy.submit(**INCREMENTAL)
+    backup = copy.destination.backup()
+    await copy.run("--full-refresh")
+    copy.destination.restore(backup)
+    copy.grow()
+    copy.assert_stopped(await copy.run("--accept-sink"), "restored from a backup", "--full-refresh")
+    assert copy.destination.ids() == first
+    copy.assert_complete(await copy.run("--full-refresh"))
+
+
+@on("folder")
+async def test_a_missing_manifest_is_no_gap(copy: Copy) -> None:
+    copy.grow()
+    await copy.submit(**INCREMENTAL)
+    (copy.node.root / copy.destination.sink["path"] / "_manifest.json").unlink()
+    copy.grow()
+    copy.assert_complete(await copy.run())
 
 
 @on("sqlite")

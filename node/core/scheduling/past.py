@@ -47,11 +47,20 @@ def summarize_past(work: LiveTask, run: LiveRun, mesh_id: str) -> TaskPast:
         last_run_with_records=with_records,
         checked=not with_records or published[with_records][1],
         later_runs=tuple(sorted(name for name in attempted if name > last_run)),
-        accept_sink=has_option(work, run, "accept_sink"),
+        accept_sink=_accepts_sink(work, run),
     )
 
 
-def has_option(work: LiveTask, run: LiveRun, option: str) -> bool:
-    """Tell whether the user gave this option to the run, or to the run that it retries."""
+def is_refresh_pending(work: LiveTask, generation: int) -> bool:
+    """Tell whether a full refresh began this generation, and no run has been published since.
+
+    If the refresh fails, the next run starts from the beginning too, so it must also replace the records.
+    """
+    asked = any(request.arguments.get("refreshes") == generation for request in work.desired.requests)
+    return asked and not any(run.published for run in merge.collected(work.facts, generation))
+
+
+def _accepts_sink(work: LiveTask, run: LiveRun) -> bool:
+    """Tell whether the user has accepted the sinks for the run, or for the run that it retries."""
     retried = (request for request in work.desired.requests if request.run == run.request.origin)
-    return any(request.arguments.get(option) for request in (run.request, *retried))
+    return any(request.arguments.get("accept_sink") for request in (run.request, *retried))

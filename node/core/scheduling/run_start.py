@@ -4,7 +4,7 @@ from msgspec import json, structs
 
 from node.core.protocol.jobs import Job, position_digest
 from node.core.scheduling.dead_letters import left, passed, records
-from node.core.scheduling.past import has_option, summarize_past
+from node.core.scheduling.past import is_refresh_pending, summarize_past
 from node.core.scheduling.quarantine import inherited_crashes
 from node.core.scheduling.run import ADDING, LiveRun, LiveShard
 from node.core.scheduling.state import SchedulerState
@@ -170,7 +170,7 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_i
     publishes = run.solo or (shard is run.step and run.phase == "publish")
     finished = run.finished() if publishes else ()
     # A new generation replaces the runs that a sink knows. A full refresh must not add to other rows either.
-    refreshes = spec.mode == "incremental" and has_option(work, run, "full_refresh")
+    refreshes = spec.mode == "incremental" and is_refresh_pending(work, run.generation)
     return Job(
         key=run.job_key(str(work.id), shard),
         tenant=work.tenant,
@@ -194,7 +194,7 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_i
         past=summarize_past(work, run, mesh_id) if run.solo or shard is run.step else None,
         complete=not publishes or not run.failed(),
         records=run.totals().written if publishes else 0,
-        replaces=(spec.mode == "full" and run.request.kind != "letters") or refreshes,
+        replaces=(spec.mode == "full" or refreshes) and run.request.kind != "letters",
         origin=run.origin,
         known=run.known,
         pause=work.pauses,

@@ -95,10 +95,15 @@ class Controls:
         if action == "run":
             if state in ("running", "pending"):
                 raise refuse(409, "running", f"the task is {state}; run it again when this run has ended")
-            facts, values = [], {name: True for name, given in details.items() if given}
-            if "full_refresh" in values:
-                facts.append(wish("replace", full_refresh(reader, self.registry)))
-                values["accept_sink"] = True
+            facts = []
+            values: dict[str, Any] = {"accept_sink": True} if details.get("accept_sink") else {}
+            if details.get("full_refresh"):
+                change = full_refresh(reader, self.registry)
+                facts.append(wish("replace", change))
+                values = {
+                    "accept_sink": True,
+                    "refreshes": reader.effective.generation + change["generation"],
+                }
             return [*facts, wish("run", values, run_name("run", reader, f"{reader.id}|{arguments['key']}"))]
         if action == "patch":
             names = {"priority": "priority", "limits": "limits", "retry": "retry-policy"}

@@ -11,7 +11,7 @@ from state.storage.archive import REMEDY
 AGAIN = {
     "range": "submit it again with --force: the range is collected again",
     "full": "submit it again: a new run replaces the result",
-    "incremental": "delete the task and submit it again: rows before its cursor are not read otherwise",
+    "incremental": "use `collect run` with --full-refresh: rows before its cursor are not read otherwise",
 }
 
 MAX_NAMED_TASKS = 5
