@@ -5,6 +5,7 @@ all kinds, but older servers then read the whole index.
 """
 
 import datetime as dt
+import math
 from typing import Any
 
 from bson.decimal128 import Decimal128
@@ -13,8 +14,6 @@ from bson.objectid import ObjectId
 from plugins import ordering
 
 Filter = dict[str, Any]
-
-_LARGEST = 1 << 63
 
 
 def after(low: Any, end: Any) -> Filter:
@@ -47,7 +46,7 @@ def near(field: str, low: Any, high: Any = None) -> Filter:
     key, end = ordering.parse(low), ordering.parse(high)
     if key is None or (key[0] == ordering.STRING and ordering.is_mark(key[1])):
         return {}
-    limits = {"$gte": _bson(*key), "$lte": None if end is None else _bson(*end)}
+    limits = {"$gte": _bson(*key, -math.inf), "$lte": None if end is None else _bson(*end, math.inf)}
     typed = {operator: value for operator, value in limits.items() if value is not None} or {"$exists": True}
     if key[0] != ordering.STRING:
         return {"$or": [{field: typed}, {field: {"$type": "string"}}]}
@@ -55,8 +54,12 @@ def near(field: str, low: Any, high: Any = None) -> Filter:
     return {"$or": [{field: typed}, {field: ids}, {field: {"$type": "binData"}}]}
 
 
-def _bson(domain: int, value: Any) -> Any:
-    """The bound as a BSON value. None: BSON has none."""
+def _bson(domain: int, value: Any, outwards: float) -> Any:
+    """Return the bound as a BSON value.
+
+    `plugins.ordering` rounds a Decimal128 to a float, but the server compares exactly: there, the decimal 10.1 is above
+    the float 10.1. So a number is moved `outwards` to the next float.
+    """
     if domain == ordering.INSTANT:
         return ordering.EPOCH + dt.timedelta(milliseconds=value // 10**6)
-    return None if isinstance(value, int) and not -_LARGEST <= value < _LARGEST else value
+    return math.nextafter(value, outwards) if domain == ordering.NUMBER else value

@@ -32,6 +32,7 @@ CURSORS: dict[str, Callable[[int], Any]] = {
         (START + timedelta(days=tick)).isoformat() if tick % 2 else START + timedelta(days=tick)
     ),
     "numbers": lambda tick: [tick, float(tick), Decimal128(str(tick))][tick % 3],
+    "decimals": lambda tick: Decimal128(f"{tick / 10 + 0.1:.2f}"),
     "digits": lambda tick: str(tick + 3),
     "text": lambda tick: f"v{tick:05d}",
     "id": lambda tick: ObjectId(f"65b8f0c2a1b2c3d4e5f{tick:05d}"),
