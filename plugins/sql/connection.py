@@ -82,15 +82,15 @@ def paths(options: SqlOptions) -> tuple[str, ...]:
     return tuple(filter(None, [options.place.path]))
 
 
-async def connected(context: PluginContext, *, writes: bool = False) -> Database:
-    """A new connection. `writes`: an SQLite file may be created and changed."""
+async def connected(context: PluginContext, *, target: str = "") -> Database:
+    """A new connection. `target`: see `Access`. Only with a target may an SQLite file be created and changed."""
     options: SqlOptions = context.options
     place = options.place
     if place.dialect == "sqlite":
         from plugins.sql.sqlite import Sqlite
 
         return await Sqlite(
-            context.roots.resolve(place.path), place.path, options.timeout, writes=writes
+            context.roots.resolve(place.path), place.path, options.timeout, writes=bool(target)
         ).connect()
     address = await address_of(context.network, place.host, place.port)
     access = Access(
@@ -99,6 +99,7 @@ async def connected(context: PluginContext, *, writes: bool = False) -> Database
         password=options.password or "",
         tls=options.tls,
         timeout=options.timeout,
+        target=target,
     )
     return await server(access).connect()
 

@@ -144,7 +144,7 @@ def choose_tls(first: Tls, second: Tls) -> Tls:
 class Access(msgspec.Struct, frozen=True, kw_only=True):
     """How to connect to a server. `timeout`: seconds that one statement may take.
 
-    `address`: the host's address, if `[network]` has checked it.
+    `address`: the host's address, if `[network]` has checked it. `target`: names the tables that a sink writes.
     """
 
     place: Place
@@ -152,6 +152,7 @@ class Access(msgspec.Struct, frozen=True, kw_only=True):
     password: str = ""
     tls: Tls = "auto"
     timeout: float = 600.0
+    target: str = ""
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "tls", choose_tls(self.tls, self.place.tls))

@@ -13,7 +13,7 @@ import io
 import itertools
 import math
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Self
 
 import asyncpg
@@ -49,6 +49,8 @@ NUL = b"\\u0000"
 """The character NUL in JSON."""
 CHUNK = 200
 """Rows between two checks of how large a page has become."""
+COPY_BYTES = 1 << 20
+"""About the most bytes of one COPY. On a slow network, a longer one would look stalled; see `_END_STALLED`."""
 
 
 def _iso_utc(text: str) -> str:
@@ -131,6 +133,9 @@ class Postgresql(ServerDatabase):
         self._in_transaction = False
         self._blocked = False
         """A statement of this transaction has waited for a lock in vain."""
+        digest = hashlib.blake2b(access.target.encode(), digest_size=7).digest()
+        self._lock_key = int.from_bytes(digest) if access.target else 0
+        """Each transaction of a sink shares this advisory lock. It excludes nobody, and only marks the session."""
 
     async def connect(self) -> Self:
         access, place = self._access, self._access.place
@@ -229,6 +234,8 @@ class Postgresql(ServerDatabase):
             "application_name": f"{APPLICATION} {self._access.place.application_name}".strip(),
         }
         local = "".join(f"; SET LOCAL {name} = '{value}'" for name, value in settings.items())
+        if self._lock_key:
+            local += f"; SELECT pg_try_advisory_xact_lock_shared({self._lock_key})"
         async with self.guard():
             await self._connection.execute(f"BEGIN {'READ ONLY' if read_only else ''}{local}")
         self._in_transaction = True
@@ -237,9 +244,9 @@ class Postgresql(ServerDatabase):
         self._in_transaction = False
         async with self.guard(MAX_CLEANUP if self._interrupted else 0):
             await self._connection.execute("COMMIT" if commit else "ROLLBACK")
-            if self._blocked:
+            if self._blocked and self._lock_key:
                 self._blocked = False
-                await self._connection.execute(_END_STALLED.format(seconds=MAX_STALL))
+                await self._connection.execute(_END_STALLED.format(key=self._lock_key, seconds=MAX_STALL))
 
     async def close(self) -> None:
         """The driver has already asked the server to cancel what a cancelled job left running."""
@@ -382,16 +389,17 @@ class Postgresql(ServerDatabase):
         return values
 
     async def _copy(self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]]) -> None:
-        async with self._statement():
-            await self._connection.copy_to_table(
-                table,
-                schema_name=schema,
-                columns=[*columns],
-                source=io.BytesIO(_csv(zip(*columns.values(), strict=True))),
-                format="csv",
-                null="null",
-                escape="\\",
-            )
+        for text in _csv(zip(*columns.values(), strict=True)):
+            async with self._statement():
+                await self._connection.copy_to_table(
+                    table,
+                    schema_name=schema,
+                    columns=[*columns],
+                    source=io.BytesIO(text),
+                    format="csv",
+                    null="null",
+                    escape="\\",
+                )
 
     def _column(self, name: str, of: Any) -> Column:
         quoted = select = self.quoted(name)
@@ -480,12 +488,13 @@ FROM others LEFT JOIN pg_stat_activity USING (pid)
 WHERE writes OR (datname = current_database() AND backend_type = 'client backend')"""
 
 
-_END_STALLED = f"""
-SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-WHERE usename = session_user AND datname = current_database() AND application_name ~ '^{APPLICATION}( |$)'
-  AND xact_start IS NOT NULL AND wait_event_type = 'Client' AND state_change < now() - interval '{{seconds}} s'"""
-"""Ends the transactions of other nodes that have stalled in the middle of a statement, for example during COPY. No
-timeout of the server applies while it waits for the rest of a statement.
+_END_STALLED = """
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity JOIN pg_locks USING (pid)
+WHERE locktype = 'advisory' AND objsubid = 1 AND (classid::int8 << 32 | objid::int8) = {key} AND database = datid
+  AND usename = session_user AND datname = current_database()
+  AND wait_event_type = 'Client' AND state_change < now() - interval '{seconds} s'"""
+"""Ends the transactions of sinks with the same target that have stalled in the middle of a statement, for example
+during COPY. No timeout of the server applies while it waits for the rest of a statement.
 """
 _COLUMN_RULES = f"""
 SELECT attname::text, attnotnull, atthasdef OR attidentity <> '', attgenerated <> '', attidentity = 'a'
@@ -525,13 +534,16 @@ def _format_element(value: Any) -> str:
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-def _csv(rows: Iterable[Row]) -> bytes:
+def _csv(rows: Iterable[Row]) -> Iterator[bytes]:
     """A list of JSON without its brackets is a line of CSV, except for escapes. The module `csv` is much slower.
 
-    Each text is in quotes, so the server never takes it for null.
+    Each text is in quotes, so the server never takes it for null. Yields whole lines, about `COPY_BYTES` at a time.
     """
-    text = b"\n".join([line[1:-1] for line in map(to_json, rows)])
-    return ESCAPE.sub(lambda found: _unescaped(found[0]), text) if CONTROL.search(text) else text
+    text, start = b"\n".join([line[1:-1] for line in map(to_json, rows)]) + b"\n", 0
+    while start < len(text):
+        end = text.find(b"\n", start + COPY_BYTES) + 1 or len(text)
+        part, start = text[start:end], end
+        yield ESCAPE.sub(lambda found: _unescaped(found[0]), part) if CONTROL.search(part) else part
 
 
 @functools.cache

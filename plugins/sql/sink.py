@@ -253,7 +253,7 @@ class SqlSink:
     async def _connected(self, task: str) -> Database:
         if self._db is None:
             options = self._options
-            self._db = await connected(self._host, writes=True)
+            self._db = await connected(self._host, target=f"{options.schema or ''}.{options.table}")
             self._state = State(self._db, options.schema, task, options.table)
             self._fitter = Fitter(self._db, options.schema, options.types)
             self._ownership = Ownership(self._db, self._state, self._fitter, task)

@@ -130,6 +130,40 @@ async def test_the_transaction_of_a_frozen_host_does_not_block_a_takeover(
         assert sorted(row["id"] for row in base.table(f"t{step}")) == [1, 2, 3]
 
 
+async def test_a_lock_wait_spares_the_sessions_of_other_tasks(
+    postgresql: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A source and the sink of another table are in the middle of a statement, as they are on a slow network."""
+    base = Base(postgresql)
+    base.run("CREATE TABLE t (id int)")
+    async with contextlib.AsyncExitStack() as stack:
+        others = [create_database(Access(place=parse(base.url), target=name)) for name in ("", ".other")]
+        for db in others:
+            stack.push_async_callback((await db.connect()).close)
+            await db.begin(read_only=False)
+            await db.columns("t")
+        monkeypatch.setattr("plugins.sql.server.MAX_LOCK_WAIT", 1.5)
+        sink, _ = await stack.enter_async_context(open_sink(base.url, "t"))
+        await others[0].run("LOCK TABLE _collect_positions")
+        monkeypatch.setattr("plugins.sql.postgresql.MAX_STALL", 1)
+        with pytest.raises(Retryable, match="holds a lock"):
+            await store(sink, 1)
+        for db in others:
+            await db.end(commit=True)
+
+
+async def test_a_large_commit_is_sent_in_short_statements(postgresql: str) -> None:
+    """One long COPY would be taken for a stalled one."""
+    base = Base(postgresql)
+    base.run("CREATE TABLE t (id int, v text, sent timestamptz DEFAULT statement_timestamp())")
+    records = [{"id": n, "v": 'a\n"\\.\n' * 10_000} for n in range(40)]
+    db = await create_database(Access(place=parse(base.url))).connect()
+    await db.insert(None, "t", {name: [record[name] for record in records] for name in ("id", "v")})
+    await db.close()
+    assert base.rows("SELECT id, v FROM t ORDER BY id") == records
+    assert len(base.rows("SELECT DISTINCT sent FROM t")) > 2
+
+
 async def test_sources_and_sinks_share_the_connections_of_pgbouncer(
     postgresql: str, pgbouncer: str, tmp_path: Path
 ) -> None:
