@@ -142,14 +142,14 @@ class Fitter:
 
         return await self._changed(name, changes)
 
-    async def copy_definition(self, name: str, staging: str) -> None:
+    async def copy_definition(self, name: str, staging: str, unchecked: Sequence[str]) -> None:
         """Create a staging table that enforces the constraints of a table, if the database can copy it.
 
         Otherwise `fit` creates a plain one, and a row that breaks a constraint fails the publish.
         """
         if await self.table(staging) is None:
             with contextlib.suppress(Permanent):  # also if another shard was faster
-                await self._db.copy_definition(self.schema, name, staging)
+                await self._db.copy_definition(self.schema, name, staging, unchecked)
         if await self.table(staging) is not None:
             await self.extend(staging, [Column(name=SHARD, quoted="", select="", kind="text")], {SHARD})
 

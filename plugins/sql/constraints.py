@@ -21,8 +21,8 @@ EVERY_ROW = Condition("1 = 1")
 class StagingCheck(msgspec.Struct, frozen=True, kw_only=True):
     """What a staging table cannot enforce itself. `table` and `staging` are quoted names.
 
-    `unique`: sets of columns whose values no row of `table` may have already. `trial`: the table has a unique index
-    that is not a set of columns, for example on `lower(email)`. Only an INSERT that is rolled back can test that.
+    `unique`: sets of columns whose values no row of `table` may have already. `trial`: the table has triggers, or a
+    unique index that is not a set of columns, such as `lower(email)`. Only an INSERT that is rolled back can test that.
     """
 
     table: str
@@ -35,18 +35,14 @@ class StagingCheck(msgspec.Struct, frozen=True, kw_only=True):
         """Raise Permanent (code "refused") if a staged row of this batch cannot be published."""
         rows = f"FROM {self.staging} AS staged WHERE staged.{db.quoted(BATCH)} = {VALUE}"
         for key in self.foreign_keys:
-            given = " AND ".join(f"staged.{db.quoted(name)} IS NOT NULL" for name in key.columns)
-            parent = _has_match(db, key.parent, key.referenced, key.columns)
-            if await db.rows(f"SELECT 1 {rows} AND {given} AND NOT {parent} LIMIT 1", batch):
-                reason = f"the foreign key ({', '.join(key.columns)}) refers to no row of {key.parent}"
-                raise Permanent(f"table {self.table}: {reason}", code="refused")
+            await check_foreign_key(db, key, Condition(rows, (batch,)))
         for names in self.unique:
             if await db.rows(
                 f"SELECT 1 {rows} AND {_has_match(db, self.table, names, names)} LIMIT 1", batch
             ):
                 reason = f"another row has the same value in the unique index on ({', '.join(names)})"
                 raise Permanent(f"table {self.table}: {reason}", code="refused")
-        if self.trial:
+        if self.trial and columns:
             listed = ", ".join(map(db.quoted, columns))
             async with db.savepoint(keep=False):
                 await db.run(f"{db.insert_into(self.table, listed)} SELECT {listed} {rows}", batch)
@@ -83,7 +79,7 @@ async def plan_check(
     unique = [
         names for names in dict.fromkeys([table.key, *indexes]) if appends and names and {*names} <= columns
     ]
-    trial = appends and rules.unique_indexes > len(indexes) and settled == keys
+    trial = appends and (rules.has_triggers or rules.unique_indexes > len(indexes)) and settled == keys
     settled = [key for key in settled if {*key.columns} <= columns]
     if not (settled or unique or trial):
         return None
@@ -94,6 +90,15 @@ async def plan_check(
         unique=unique,
         trial=trial,
     )
+
+
+async def check_foreign_key(db: Database, key: ForeignKey, rows: Condition) -> None:
+    """Raise Permanent (code "refused") if a row has no parent. `rows`: FROM and WHERE, with the alias `staged`."""
+    given = " AND ".join(f"staged.{db.quoted(name)} IS NOT NULL" for name in key.columns)
+    parent = _has_match(db, key.parent, key.referenced, key.columns)
+    if await db.rows(f"SELECT 1 {rows.text} AND {given} AND NOT {parent} LIMIT 1", *rows.values):
+        reason = f"the foreign key ({', '.join(key.columns)}) refers to no row of {key.parent}"
+        raise Permanent(f"table {key.child}: {reason}", code="refused")
 
 
 def _has_match(db: Database, table: str, columns: Sequence[str], staged: Sequence[str]) -> str:

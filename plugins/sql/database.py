@@ -27,6 +27,9 @@ KIND = re.compile(rf"({'|'.join(KINDS)})(\( *[0-9]{{1,4}} *(, *[0-9]{{1,4}} *)?\
 """All that may name the type of a column: a kind, and digits in brackets."""
 ALIAS = "collect_query"
 """The name that a source gives its table or query in FROM."""
+_ASSIGNMENT = re.compile(
+    r"""(?:^|[;,]|\b(?:begin|then|else|set|loop))\s*new\.["`]?(\w+)["`]?\s*:?=""", re.MULTILINE
+)
 
 Row = Sequence[Any]
 
@@ -136,8 +139,8 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
 
     `not_null`: NULL is refused. `defaulted`: the database supplies a value if an INSERT names none. `generated`: the
     database computes the value, and refuses any other. `frozen`: an UPDATE cannot set it. `unique_indexes`: how many
-    unique and exclusion constraints the table has, including those on expressions. `has_triggers`: a trigger may fill
-    columns before a row is inserted.
+    unique and exclusion constraints the table has, including those on expressions. `has_triggers`: a trigger may change
+    or refuse a new row. `assigned`: the code of such a trigger appears to set it; these names are in lower case.
     """
 
     not_null: frozenset[str] = frozenset()
@@ -146,13 +149,18 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
     frozen: frozenset[str] = frozenset()
     unique_indexes: int = 0
     has_triggers: bool = False
+    assigned: frozenset[str] = frozenset()
 
     @classmethod
-    def from_rows(cls, rows: Sequence[Row], unique_indexes: int, triggers: int = 0) -> Self:
-        """`rows`: the name of each column, and whether it is not null, defaulted, generated and frozen."""
+    def from_rows(cls, rows: Sequence[Row], unique_indexes: int, triggers: Sequence[Row]) -> Self:
+        """`rows`: the name of each column, and whether it is not null, defaulted, generated and frozen.
+
+        `triggers`: the code of each trigger.
+        """
         fields = ("not_null", "defaulted", "generated", "frozen")
         sets = {field: frozenset(row[0] for row in rows if row[n]) for n, field in enumerate(fields, 1)}
-        return cls(**sets, unique_indexes=unique_indexes, has_triggers=triggers > 0)
+        assigned = frozenset(_ASSIGNMENT.findall("\n".join(code or "" for (code,) in triggers).lower()))
+        return cls(**sets, unique_indexes=unique_indexes, has_triggers=bool(triggers), assigned=assigned)
 
 
 class ForeignKey(NamedTuple):
@@ -291,10 +299,13 @@ class Database(abc.ABC):
         """
 
     @abc.abstractmethod
-    async def copy_definition(self, schema: str | None, name: str, copy: str) -> None:
+    async def copy_definition(
+        self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]
+    ) -> None:
         """Create an empty table with the types, defaults, checks and unique indexes of another, in one step.
 
-        Does nothing if the table is not an ordinary one. Foreign keys are not enforced in the copy.
+        Does nothing if the table is not an ordinary one. Foreign keys are not enforced in the copy. Neither are
+        NOT NULL and CHECK on the columns `unchecked`; a database that cannot leave these out makes no copy.
         """
 
     async def enforce_constraints(self) -> None:  # noqa: B027 -- most databases always do
@@ -302,6 +313,14 @@ class Database(abc.ABC):
 
     async def check_immediately(self) -> None:  # noqa: B027 -- most databases always do
         """Check deferred constraints after each statement of this transaction, not at its end."""
+
+    @contextlib.asynccontextmanager
+    async def suspend_foreign_keys(self) -> AsyncIterator[bool]:
+        """Let the rows of an INSERT come in any order. Yields whether the caller must check the foreign keys itself.
+
+        Most databases need nothing for that, because they check a statement as a whole.
+        """
+        yield False
 
     def insert_into(self, table: str, columns: str) -> str:
         """The beginning of an INSERT that stores the given values or fails."""

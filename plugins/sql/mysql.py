@@ -11,7 +11,7 @@ import contextlib
 import logging
 import re
 import ssl
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, Self
 
@@ -178,12 +178,14 @@ _TYPES = {
 
 _GENERATED = re.compile(r"(VIRTUAL|STORED) GENERATED")
 _TRIGGERS = f"""
-SELECT count(*) FROM information_schema.triggers
+SELECT action_statement FROM information_schema.triggers
 WHERE event_object_schema = coalesce({VALUE}, DATABASE()) AND event_object_table = {VALUE}
   AND event_manipulation = 'INSERT' AND action_timing = 'BEFORE'"""
-_IS_INNODB = f"""
+_IS_ORDINARY = f"""
 SELECT 1 FROM information_schema.tables
-WHERE table_schema = coalesce({VALUE}, DATABASE()) AND table_name = {VALUE} AND engine = 'InnoDB'"""
+WHERE table_schema = coalesce({VALUE}, DATABASE()) AND table_name = {VALUE} AND engine = 'InnoDB'
+  AND table_type = 'BASE TABLE'"""
+"""A staging table needs transactions. It is also altered, which MariaDB refuses for a system-versioned table."""
 _FOREIGN_KEYS = f"""
 SELECT constraint_name, nullif({{other}}table_schema, {{own}}table_schema), {{other}}table_name, column_name,
        referenced_column_name
@@ -414,23 +416,29 @@ class Mysql(ServerDatabase):
             for column, _, null, _, default, extra in await self.rows(f"SHOW COLUMNS FROM {source}")
         ]
         unique = {row[2] for row in await self.rows(f"SHOW INDEX FROM {source}") if not row[1]}
-        [[triggers]] = await self.rows(_TRIGGERS, schema, name)
-        return WriteRules.from_rows(columns, len(unique), triggers)
+        return WriteRules.from_rows(columns, len(unique), await self.rows(_TRIGGERS, schema, name))
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
         own, other = ("referenced_", "") if incoming else ("", "referenced_")
         return await self.rows(_FOREIGN_KEYS.format(own=own, other=other), schema, name)
 
-    async def copy_definition(self, schema: str | None, name: str, copy: str) -> None:
-        if await self.rows(_IS_INNODB, schema, name):  # a staging table needs transactions
+    async def copy_definition(
+        self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]
+    ) -> None:
+        if not unchecked and await self.rows(_IS_ORDINARY, schema, name):
             source, place = (self.quoted(*filter(None, [schema, table])) for table in (name, copy))
             await self.define(f"CREATE TABLE {place} LIKE {source}")
 
     async def delete(self, table: str, where: Condition) -> None:
         """The catalogue hides the foreign keys of tables that the user may not read. These must not cascade either."""
+        async with self.suspend_foreign_keys():
+            await super().delete(table, where)
+
+    @contextlib.asynccontextmanager
+    async def suspend_foreign_keys(self) -> AsyncIterator[bool]:
         await self.run("SET foreign_key_checks = 0")
         try:
-            await super().delete(table, where)
+            yield True
         finally:
             if not self._interrupted:
                 await self.run("SET foreign_key_checks = DEFAULT")

@@ -9,7 +9,7 @@ import sqlite3
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Annotated, Any, Self, TypeVar
@@ -56,8 +56,8 @@ _WRITES = {
     *(sqlite3.SQLITE_CREATE_INDEX, sqlite3.SQLITE_REINDEX),
 }
 _PRAGMAS = {"table_info", "table_xinfo", "index_list", "index_xinfo", "foreign_key_list"}
-_WRITER_PRAGMAS = {"foreign_keys", "quick_check"}
-"""ALTER TABLE runs quick_check itself."""
+_WRITER_PRAGMAS = {"foreign_keys", "quick_check", "data_version", "page_size"}
+"""ALTER TABLE runs quick_check itself. Full-text indexes, which a trigger may fill, ask for the last two."""
 _FORBIDDEN = {"fts3_tokenizer", "load_extension"}
 """Functions that let a query run code of its own choice."""
 
@@ -214,7 +214,10 @@ class Sqlite(Database):
             (column, not_null, default is not None or (key and has_alias), hidden > 1, False)
             for _, column, _, not_null, default, key, hidden in columns
         ]
-        return WriteRules.from_rows(rows, sum(index[2] for index in indexes))
+        triggers = await self.rows(
+            f"SELECT '' FROM sqlite_master WHERE type = 'trigger' AND tbl_name = {VALUE} COLLATE NOCASE", name
+        )  # without their code, because they cannot change the new row
+        return WriteRules.from_rows(rows, sum(index[2] for index in indexes), triggers)
 
     async def read_foreign_keys(
         self,
@@ -226,7 +229,13 @@ class Sqlite(Database):
         own, other = ("parent", "child") if incoming else ("child", "parent")
         return await self.rows(_FOREIGN_KEYS.format(own=own, other=other), name)
 
-    async def copy_definition(self, schema: str | None, name: str, copy: str) -> None:  # noqa: ARG002 -- as above
+    async def copy_definition(
+        self,
+        schema: str | None,  # noqa: ARG002 -- a file has one schema
+        name: str,
+        copy: str,
+        unchecked: Sequence[str],  # noqa: ARG002 -- its triggers set no columns
+    ) -> None:
         """The copy has the foreign keys too, but the connections that write into it do not enforce them."""
         statement = (
             f"SELECT sql FROM sqlite_master WHERE tbl_name = {VALUE} AND sql IS NOT NULL ORDER BY rowid"
@@ -241,6 +250,11 @@ class Sqlite(Database):
 
     async def enforce_constraints(self) -> None:
         await self.run("PRAGMA foreign_keys = ON")
+
+    @contextlib.asynccontextmanager
+    async def suspend_foreign_keys(self) -> AsyncIterator[bool]:
+        """The connection that publishes does not enforce them."""
+        yield True
 
     def insert_into(self, table: str, columns: str) -> str:
         """A table may declare ON CONFLICT REPLACE or IGNORE, which would drop a row without an error."""
@@ -399,7 +413,7 @@ def _authorize(action: int, first: str | None, second: str | None, *_: str | Non
 
 
 def _authorize_writer(action: int, first: str | None, second: str | None, *_: str | None) -> int:
-    """Allow what the sink needs: no other file, no virtual table, no trigger of its own, no forbidden function."""
+    """Allow what the sink needs: no other file, no virtual table or trigger of its own, no forbidden function."""
     if action in _WRITES or (action == sqlite3.SQLITE_PRAGMA and first in _WRITER_PRAGMAS):
         return sqlite3.SQLITE_OK
     return _authorize(action, first, second)

@@ -1,11 +1,18 @@
 """Moves staged rows into the user's tables, and deletes the rows that a full run replaces or has not seen."""
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+import contextlib
 from collections.abc import Mapping, Sequence
 
 from plugins.api import Permanent
 from plugins.sql.columns import Fitter, by_name
-from plugins.sql.constraints import EVERY_ROW, delete_rows, find_references, find_referring_table
+from plugins.sql.constraints import (
+    EVERY_ROW,
+    check_foreign_key,
+    delete_rows,
+    find_references,
+    find_referring_table,
+)
 from plugins.sql.database import VALUE, Column, Condition, Database, ForeignKey
 from plugins.sql.ownership import Claim, Ownership
 from plugins.sql.state import SHARD
@@ -137,7 +144,16 @@ class Transfer:
         frozen = (await self._fitter.read_rules(name)).frozen
         end = db.on_conflict([column for column in columns if column not in frozen], key) if key else ""
         into = db.insert_into(self._fitter.place(name), ", ".join(map(db.quoted, columns)))
-        await db.run(f"{into} {rows} {end}", *shards.values)
+        keys = await self._fitter.find_foreign_keys(name, incoming=False)
+        staged = Condition(self._select_staged(name, shards), shards.values)
+        recursive = any(each.parent == each.child for each in keys)
+        checkable = all({*each.columns} <= {*columns} for each in keys)
+        async with (
+            db.suspend_foreign_keys() if recursive and checkable else contextlib.nullcontext() as suspended
+        ):
+            await db.run(f"{into} {rows} {end}", *shards.values)
+        for each in keys if suspended else ():
+            await check_foreign_key(db, each, staged)
 
     async def _match_columns(self, name: str) -> Mapping[str, Column]:
         """Map the names of the table's columns to the staged columns that fill them."""

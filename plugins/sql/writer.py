@@ -260,34 +260,45 @@ class Writer:
         await self._ownership.claim_fields(name, values)
         if self._staged:
             values = {**values, SHARD: []}
+        copied = known if self._staged and not destination.prepared else None
         if self._staged and known is not None:
             hints |= {field: column.kind for field, column in known.columns.items()}
-            await self._prepare_staging(name, known)
+        if copied is not None:
+            await self._copy_table(name, copied)
         fixed = await self._ownership.find_fixed_columns(name)
-        return await self._fitter.fit(destination.table, values, hints, self._key, fixed=fixed)
+        table = await self._fitter.fit(destination.table, values, hints, self._key, fixed=fixed)
+        if copied is not None:
+            await self._choose_check(name, table)
+        return table
 
-    async def _prepare_staging(self, name: str, table: Table) -> None:
-        """Create the staging table as a copy of the user's table, and choose the checks that the copy cannot make."""
-        destination, rules = self._destinations[name], await self._fitter.read_rules(name)
-        if destination.prepared:
-            return
+    def _find_unwritten(self, name: str, table: Table) -> set[str]:
         written = self._ownership.get_columns(name, Claim.WROTE)
-        unwritten = {
-            column for column in table.columns if self._db.folded(column) not in written
-        } - rules.generated
-        if not (
-            rules.has_triggers and (unwritten & rules.not_null) - rules.defaulted
-        ):  # a copy has no triggers
-            await self._fitter.copy_definition(name, destination.table)
-        if (staging := await self._fitter.table(destination.table)) is not None:
-            destination.check = await plan_check(
-                self._fitter,
-                name,
-                destination.table,
-                columns={*staging.columns} - (unwritten & rules.defaulted),
-                appends=not self._replaces,
-                is_filled=self._is_filled,
-            )
+        return {column for column in table.columns if self._db.folded(column) not in written}
+
+    async def _copy_table(self, name: str, table: Table) -> None:
+        """Create the staging table as a copy of the user's table.
+
+        The copy has no triggers. It must not refuse the rows that a trigger would complete or correct.
+        """
+        rules, unwritten = await self._fitter.read_rules(name), self._find_unwritten(name, table)
+        if not (rules.has_triggers and (unwritten & rules.not_null) - rules.defaulted - rules.generated):
+            corrected = [
+                column for column in {*table.columns} - unwritten if column.lower() in rules.assigned
+            ]
+            await self._fitter.copy_definition(name, self._destinations[name].table, corrected)
+
+    async def _choose_check(self, name: str, staging: Table) -> None:
+        """Choose the checks that the staging table cannot make itself."""
+        destination, rules = self._destinations[name], await self._fitter.read_rules(name)
+        final = {column for column in staging.columns if column.lower() not in rules.assigned}
+        destination.check = await plan_check(
+            self._fitter,
+            name,
+            destination.table,
+            columns=final - (self._find_unwritten(name, staging) & rules.defaulted - rules.generated),
+            appends=not self._replaces,
+            is_filled=self._is_filled,
+        )
         if destination.check is not None:
             await self._fitter.add_batch_column(destination.table)
         destination.prepared = True
@@ -334,14 +345,22 @@ class Writer:
         reset = [column for column in rules.not_null & rules.defaulted if self._db.folded(column) in written]
         names = await self._insert_values(destination.table, values, reset=reset, frozen=rules.frozen)
         if destination.check is not None:
-            await destination.check.verify(
-                self._db, batch, [name for name in names if name not in (SHARD, BATCH)]
-            )
+            await destination.check.verify(self._db, batch, await self._find_publishable(write.name, names))
         if write.notes_keys:
             keys = {field: values[field] for field in self._key}
             await self._insert_values(
                 keys_of(self._context.task, write.name), {**keys, RUN: [self._context.run] * count}
             )
+
+    async def _find_publishable(self, name: str, fields: Sequence[str]) -> list[str]:
+        """Choose the staged columns that the user's table can take now. Only the publish adds and widens columns."""
+        staged = await self._find_columns(self._destinations[name].table, fields)
+        fixed = await self._ownership.find_fixed_columns(name)
+        return [
+            field
+            for field, column in (await self._find_columns(name, fields)).items()
+            if self._db.folded(field) in fixed or column.kind == staged[field].kind
+        ]
 
     async def _insert_values(
         self, table: str, values: Values, *, reset: Sequence[str] = (), frozen: Container[str] = ()

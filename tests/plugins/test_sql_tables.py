@@ -149,6 +149,87 @@ async def test_a_unique_index_on_an_expression_refuses_rows(db: Warehouse, mode:
     assert db.refused == ([4] if mode == "replace" else [2, 4])
 
 
+def create_trigger(db: Warehouse, code: str) -> None:
+    """Run the code before each insert into the table t."""
+    head = "CREATE TRIGGER g BEFORE INSERT ON t FOR EACH ROW"
+    if db.server == "postgresql":
+        db.execute(
+            f"CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN {code};RETURN NEW;END$$; "
+            f"{head} EXECUTE FUNCTION f()"
+        )
+    else:
+        db.execute(f"{head} BEGIN {code};END")
+
+
+@pytest.mark.parametrize("mode", ["upsert", "append"])
+async def test_a_row_that_a_trigger_refuses_becomes_a_dead_letter(db: Warehouse, mode: str) -> None:
+    db.execute("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE audit (id int)")
+    refusal = {
+        "postgresql": "IF NEW.id = 2 THEN RAISE 'no';END IF",
+        "sqlite": "SELECT RAISE(FAIL, 'no') WHERE NEW.id = 2",
+    }.get(db.server, "IF NEW.id = 2 THEN SIGNAL SQLSTATE '45000';END IF")
+    create_trigger(db, f"INSERT INTO audit VALUES (NEW.id);{refusal}")
+    assert ((await db.load(rows(1, 2, 3), **MODES[mode])).error, db.refused) == ("", [2])
+    for id_, value in ((4, 1), (5, "wider")):
+        assert ((await db.load(rows(id_, added=value), **MODES[mode])).error, db.refused) == ("", [])
+    assert db.execute("SELECT id FROM t") == db.execute("SELECT * FROM audit") == [(1,), (3,), (4,), (5,)]
+
+
+@pytest.mark.parametrize("server", SERVERS[:3])
+@pytest.mark.parametrize("mode", MODES)
+async def test_a_trigger_may_correct_a_row(
+    request: pytest.FixtureRequest, tmp_path: Path, server: str, mode: str
+) -> None:
+    db = open_warehouse(request, tmp_path, server)
+    db.execute("CREATE TABLE t (id int PRIMARY KEY, n int NOT NULL CHECK (n > 0))")
+    create_trigger(db, "SET " * (server != "postgresql") + "NEW.n = abs(coalesce(NEW.n, 9))")
+    await db.load(rows(1, n=-1) + rows(2, n=None), **MODES[mode])
+    assert (db.execute("SELECT * FROM t"), db.refused) == ([(1, 1), (2, 9)], [])
+
+
+async def test_a_system_versioned_table_is_replaced(mariadb: str, tmp_path: Path) -> None:
+    db = Warehouse(tmp_path, "mariadb", mariadb)
+    db.execute("CREATE TABLE t (id int PRIMARY KEY, v int) WITH SYSTEM VERSIONING")
+    for value in (1, 2):
+        assert (await db.load(rows(1, v=value))).error == ""
+    assert db.execute("SELECT * FROM t") == [(1, 2)]
+
+
+@pytest.mark.parametrize("mode", MODES)
+async def test_a_row_may_refer_to_a_later_row(db: Warehouse, mode: str) -> None:
+    db.execute("CREATE TABLE t (id int PRIMARY KEY, boss int, FOREIGN KEY (boss) REFERENCES t (id))")
+    report = await db.load(rows(1, boss=3) + rows(2, boss=1) + rows(3), **MODES[mode])
+    assert (report.error, db.refused) == ("", [])
+    report = await db.load(rows(4, boss=9), **MODES[mode])
+    assert report.error or db.refused
+    assert db.execute("SELECT * FROM t") == [(1, 3), (2, 1), (3, None)]
+
+
+@pytest.mark.parametrize("module", ["fts4", "fts5"])
+async def test_a_trigger_of_sqlite_may_fill_a_full_text_index(tmp_path: Path, module: str) -> None:
+    db = Warehouse(tmp_path, "sqlite")
+    db.execute(f"CREATE TABLE t (id int, v text); CREATE VIRTUAL TABLE words USING {module}(v)")
+    create_trigger(db, "INSERT INTO words VALUES (NEW.v)")
+    assert (await db.load(rows(1, v="a b"))).error == ""
+    assert db.execute("SELECT v FROM words WHERE words MATCH 'b'") == [("a b",)]
+
+
+@pytest.mark.parametrize("mode", MODES)
+async def test_a_row_without_a_partition_becomes_a_dead_letter(
+    postgresql: str, tmp_path: Path, mode: str
+) -> None:
+    db = Warehouse(tmp_path, "postgresql", postgresql)
+    db.execute(
+        "CREATE TABLE t (id int PRIMARY KEY) PARTITION BY RANGE (id); "
+        "CREATE TABLE low PARTITION OF t FOR VALUES FROM (0) TO (3) PARTITION BY HASH (id); "
+        "CREATE TABLE lowest PARTITION OF low FOR VALUES WITH (MODULUS 1, REMAINDER 0); "
+        "CREATE TABLE high PARTITION OF t FOR VALUES FROM (5) TO (9) PARTITION BY LIST (id); "
+        "CREATE TABLE five PARTITION OF high FOR VALUES IN (5)"
+    )
+    assert (await db.load(rows(1, 3, 5, 6), **MODES[mode])).error == ""
+    assert (db.execute("SELECT * FROM t"), db.refused) == ([(1,), (5,)], [3, 6])
+
+
 @pytest.mark.parametrize("server", SERVERS[:3])
 @pytest.mark.parametrize("mode", ["upsert", "replace"])
 async def test_a_column_of_the_user_keeps_its_type(
