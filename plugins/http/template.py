@@ -38,7 +38,8 @@ def places(template: Any) -> dict[str, str | None]:
 
 
 def is_time_format(form: str) -> bool:
-    return form in ("epoch", "epoch_ms") or "%" in form
+    """A percent sign before a digit, as in the cursor `abc%3D`, is not a directive of `strftime`."""
+    return form in ("epoch", "epoch_ms") or re.search(r"%\D", form) is not None
 
 
 def find_unknown_formats(template: Any) -> Iterator[str]:
