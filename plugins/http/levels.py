@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from plugins.api import CollectError, Dropped, Permanent
 from plugins.http.endpoint import Page, Pages
-from plugins.http.paging import EMPTY, State
+from plugins.http.paging import State
 from plugins.http.selector import Selector
 from plugins.http.template import Values
 
@@ -122,10 +122,6 @@ class Levels:
             circle.check(state)
             page = await (self._read(depth, state, values) if first is None else first)
             first = None
-            if page.next is None and not page.items and state.get("empty") == EMPTY:
-                self.dropped.append(
-                    Dropped(f"the pages after {EMPTY} empty ones in a row were not requested")
-                )
             yield page, state
             state = page.next
 

@@ -4,10 +4,9 @@ State. The state names the page to request: `{}` (the first page), `{"page": n}`
 or `{"url": path and query}`. It is stored in the shard's position, so a shard resumes with exactly that page.
 
 The end. A page without records ends numbered pages, and so does a page that repeats the one before (`"was"` is its
-checksum), because some servers repeat it past the last page. Cursors and URLs end when there is no next one, when
-the next one is the same again, or after EMPTY pages in a row without records. A partial result must not look
-complete, so it is an error if the pages end although the response says that there is more: with a flag, or with a total
-that the records so far cannot have reached.
+checksum), because some servers repeat it past the last page. Cursors and URLs end when there is no next one, or
+when the next one is the same again. A partial result must not look complete, so it is an error if the pages end
+although the response says that there is more: with a flag, or with a total that the records so far cannot have reached.
 
 Sources that grow. A source may grow between two requests. A numbered page that is not full looks like the last page. If
 the next page has records anyway, new records may have filled the short page meanwhile. So the short page `n` is
@@ -35,12 +34,12 @@ from plugins.http.template import PAGING
 
 State = dict[str, Any]
 
-EMPTY = 100
+MAX_EMPTY = 1000
 """The most empty pages in a row that a cursor may lead to. Some servers send them for records that a filter hides, and
-others hand out new cursors for ever.
+others hand out new cursors for ever. Only the user can tell which it is, so exceeding the limit is an error.
 """
 MAX_EMPTY_PROMISED = 10_000
-"""The same limit for pages which say that there is more. Reaching it is an error."""
+"""The same limit for pages which say that there is more."""
 
 ENDS = 20
 """Records at both ends of a page that are compared with the page before. All of them would cost too much."""
@@ -71,6 +70,7 @@ class Paging:
             self.kind = "once"
         self._next = Selector(endpoint.next) if endpoint.next else None
         self._more = Selector(endpoint.more) if endpoint.more else None
+        self._records = endpoint.records or "@"
 
     def values(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """The placeholders that request the page with this state."""
@@ -158,14 +158,12 @@ class Paging:
         if self._more is None and False in flags:
             return None
         empty = 0 if count else state.get("empty", 0) + 1
-        if empty > MAX_EMPTY_PROMISED:
+        if empty > (limit := MAX_EMPTY_PROMISED if promised else MAX_EMPTY):
             raise Permanent(
-                f"{answer.request}: {MAX_EMPTY_PROMISED:,} empty pages in a row say that there is more; say with the "
-                "option more when the pages end",
+                f"{answer.request}: {limit:,} empty pages in a row each lead to another page; say with the option more "
+                f'when the pages end. If an empty page is the end, set more = "length({self._records}) > `0`"',
                 code="paging",
             )
-        if empty > EMPTY and not promised:
-            return None
         return {**following, "empty": empty} if empty else following
 
     def _read_own_flag(self, answer: Answer) -> str | None:

@@ -42,6 +42,15 @@ async def test_a_cursor_has_a_first_value_as_in_solr(api: Api) -> None:
     assert await api.ids(resume=(await api.batches(**options))[0].end, **options) == IDS[4:]
 
 
+@pytest.mark.parametrize("first", ["abc%3D", "100%", "007", "2024-01-01T00:00:00Z"])
+async def test_a_first_cursor_is_sent_as_it_is_written(api: Api, first: str) -> None:
+    async def echo(request: web.Request) -> web.Response:
+        return web.json_response([{"id": request.query.get("at")}])
+
+    api.handler = echo
+    assert await api.ids(params={"at": f"{{cursor:{first}}}"}, next="next") == [first]
+
+
 async def test_a_first_cursor_in_a_body_stays_a_number(api: Api) -> None:
     async def search(request: web.Request) -> web.Response:
         items = ITEMS[(await request.json())["after"] :][:4]
@@ -73,7 +82,9 @@ async def test_an_error_message_is_not_a_record(api: Api) -> None:
 
 
 async def test_empty_pages_are_followed_while_there_is_more(api: Api) -> None:
-    serve(api, lambda at: {"items": ITEMS if at == 150 else [], "next": at + 1, "has_more": at < 150})
+    serve(api, lambda at: {"items": ITEMS if at == 1100 else [], "next": at + 1, "has_more": at < 1100})
+    assert await api.ids(**BY_CURSOR) == IDS
+    serve(api, lambda at: {"items": ITEMS if at == 150 else [], "next": at + 1 if at < 150 else None})
     assert await api.ids(**BY_CURSOR) == IDS
 
 

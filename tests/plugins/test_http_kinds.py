@@ -71,15 +71,16 @@ async def test_a_cursor_that_repeats_is_the_end_and_empty_pages_are_not(api: Api
     assert len(api.asked) == 11
 
 
-async def test_cursors_without_end_and_records_end(api: Api) -> None:
-    api.handler = always(
-        lambda: web.json_response({"items": ITEMS if len(api.asked) == 1 else [], "next": len(api.asked)})
-    )
-    batches = await api.batches(records="items", params={"cursor": "{cursor}"}, next="next")
-    assert (len(batches[0].records), len(api.asked)) == (10, 102)
-    assert [drop.reason for drop in batches[-1].dropped] == [
-        "the pages after 100 empty ones in a row were not requested"
-    ]
+async def test_cursors_without_end_fail_until_the_task_says_where_they_end(api: Api) -> None:
+    async def endless(request: web.Request) -> web.Response:
+        at = int(request.query.get("cursor", 0))
+        return web.json_response({"items": [] if at else ITEMS, "next": at + 1})
+
+    api.handler = endless
+    options: dict[str, Any] = {"records": "items", "params": {"cursor": "{cursor}"}, "next": "next"}
+    with pytest.raises(Permanent, match="1,000 empty pages") as failure:
+        await api.batches(**options)
+    assert len(await api.ids(**options, more=str(failure.value).split('"')[-2])) == 10
 
 
 @pytest.mark.parametrize(
