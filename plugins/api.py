@@ -255,6 +255,10 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     `notes`: what earlier published runs have noted about the source (see `Collector`), the latest for each name.
     If there are any, an empty `ranges` means that no part is missing.
+
+    `replaced`: for the plan of a full run without `notes`, the final position of each shard of the published run that
+    it will replace, by shard key. Unlike `notes`, this survives a change of the task, so that run may have had other
+    options. It is empty if that run was pruned, and None if nothing was published since the task last started over.
     """
 
     task: str
@@ -265,6 +269,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     since: Since | None = None
     hints: Mapping[str, Any] = {}
     notes: Mapping[str, Any] = {}
+    replaced: Mapping[str, Any] | None = None
 
 
 class CollectContext(msgspec.Struct, frozen=True, kw_only=True):

@@ -68,6 +68,8 @@ class Desired(msgspec.Struct, frozen=True, kw_only=True):
     spec: bytes | None = None
     spec_revision: int = 0
     generation: int = 0
+    reset_generation: int = 0
+    """The last generation that began because the user started the task over, and not because its spec changed."""
     rescheduled_ms: int = 0
     """When the schedule took effect, if a replacement of the spec changed it."""
     requests: tuple[Request, ...] = ()
@@ -158,6 +160,8 @@ def _apply_wish(state: dict[str, Any], requests: dict[str, Request], wish: Wish)
         case "replace":
             state["spec"], state["spec_revision"] = arguments["spec"], wish.revision
             state["generation"] += arguments.get("generation") or 0
+            if arguments.get("generation") and not arguments.get("edited"):
+                state["reset_generation"] = state["generation"]
             if "cursor" in arguments or arguments.get("generation"):
                 state["cursor"] = arguments.get("cursor")
                 state["cursor_revision"] = wish.revision if "cursor" in arguments else 0

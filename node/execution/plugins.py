@@ -234,6 +234,7 @@ class JobPlugins:
             since=None if job.since is None else msgspec.structs.replace(job.since, keyed=keyed),
             hints=job.hints,
             notes=job.notes,
+            replaced=job.replaced,
         )
 
     def collect_context(self, resume: Position, *, structs: bool = False) -> CollectContext:

@@ -9,7 +9,8 @@ A record always has the URL from which its content came. A redirect only adds it
 
 A finished shard is compared with the last published crawl (`plugins.web.losses`), and fails if it has lost pages. To
 find that crawl, each plan notes its own name, and each finished shard stores its last position under that name in the
-durable cache. The node passes on only the notes of published runs.
+durable cache. The node passes on only the notes of published runs. There is no note after the task has changed, or
+after a crawl by version 1.0.0. The positions then come from `CollectRequest.replaced`, and less can be compared.
 """
 
 import asyncio
@@ -38,7 +39,7 @@ from plugins.api import (
 from plugins.http.cached import VALIDATORS_KEPT
 from plugins.http.session import MAX_REDIRECTS
 from plugins.web.frontier import KEPT, RECORDED, Frontier, Result
-from plugins.web.losses import Results, compare_crawls, list_failures, was_read
+from plugins.web.losses import Results, compare_after_edit, compare_crawls, list_failures, was_read
 from plugins.web.options import CrawlOptions
 from plugins.web.page import Page
 from plugins.web.urls import Scope, leads_to_login, normal, site_of
@@ -87,11 +88,13 @@ class CrawlCollector:
             await Visitor(self._context, seeds).warm(seeds[0])
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        """A shard has no fixed end, so its `end` carries the names of this crawl and of the last published one."""
+        """A shard has no fixed end, so its `end` carries the name of this crawl and a reference to the last one."""
         self.notes = {"crawl": _digest([request.task, request.run])}
-        names = [self.notes["crawl"], request.notes.get("crawl")]
         return [
-            ShardPlan(key=key, end=names, affinity=site_of(seeds[0])) for key, seeds in self._seeds.items()
+            ShardPlan(
+                key=key, end=[self.notes["crawl"], _find_last_crawl(request, key)], affinity=site_of(seeds[0])
+            )
+            for key, seeds in self._seeds.items()
         ]
 
     def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
@@ -99,6 +102,18 @@ class CrawlCollector:
 
     async def shutdown(self) -> None:
         """Nothing to release: the session belongs to the node."""
+
+
+def _find_last_crawl(request: CollectRequest, key: str) -> str | list[Position] | None:
+    """The name of the last published crawl, or else the positions of its shards that covered the sites of this one.
+
+    With `hosts`, one shard covers all sites. The position None stands for a shard that is no longer known.
+    """
+    if request.notes or request.replaced is None:
+        return request.notes.get("crawl")
+    if not request.replaced:
+        return [None]
+    return [position for old, position in request.replaced.items() if old == key or _digest("") in (old, key)]
 
 
 class _Visit(NamedTuple):
@@ -140,8 +155,11 @@ class _Crawl:
     async def batches(self, context: CollectContext) -> AsyncIterator[Batch]:
         position = context.resume
         name, last = context.shard.end or (None, None)
-        if last is not None:
-            self._before = await self._load_results(f"{last} {context.shard.key}")
+        if isinstance(last, str):
+            stored = await self._cache.get("frontier", [f"{last} {context.shard.key}"], durable=True)
+            self._before = await self._load_results([*map(msgspec.json.decode, stored.values())] or [None])
+        elif last is not None:
+            self._before = await self._load_results(last)
         if position is not None:
             await self._frontier.restore(position)
         for url in self._seeds:
@@ -160,27 +178,35 @@ class _Crawl:
             for visit in self._visits:
                 visit.outcome.cancel()
             await asyncio.gather(*(visit.outcome for visit in self._visits), return_exceptions=True)
-        await self._check_losses()
+        await self._check_losses(edited=isinstance(last, list))
         finished = {f"{name} {context.shard.key}": msgspec.json.encode(position)}
         await self._cache.put("frontier", finished, ttl=KEPT, durable=True)
 
-    async def _load_results(self, key: str) -> Results | None:
-        """The results of a finished shard. None: they have expired, or the task comes from another mesh."""
-        if not (stored := await self._cache.get("frontier", [key], durable=True)):
-            return None
-        frontier = Frontier(self._cache)
-        try:
-            await frontier.restore(msgspec.json.decode(stored[key]))
-        except Retryable as error:
-            if error.code != "frontier":
-                raise
-            return None
-        return frontier.results
+    async def _load_results(self, positions: Sequence[Position]) -> Results | None:
+        """The results of finished shards. None: they have expired, or the task comes from another mesh."""
+        results: dict[str, Result] = {}
+        for position in positions:
+            if position is None:
+                return None
+            frontier = Frontier(self._cache)
+            try:
+                await frontier.restore(position)
+            except Retryable as error:
+                if error.code != "frontier":
+                    raise
+                return None
+            results |= {url: result for url, result in frontier.results.items() if self._scope.has_site(url)}
+        return results
 
-    async def _check_losses(self) -> None:
-        """Raises Permanent if the crawl must not replace the last published one."""
+    async def _check_losses(self, *, edited: bool) -> None:
+        """Raises Permanent if the crawl must not replace the last published one. `edited`: that one left no note."""
         now, allowed = self._frontier.results, self._options.max_lost_pages
-        losses = list_failures(now) if self._before is None else compare_crawls(self._before, now)
+        if self._before is None:
+            losses = list_failures(now)
+        elif edited:
+            losses = compare_after_edit(self._before, now, self._seeds)
+        else:
+            losses = compare_crawls(self._before, now)
         if losses.count <= allowed and losses.halved and len(losses.missing) > allowed:
             for url in losses.missing[:: -(-len(losses.missing) // PROBES)]:
                 if not _is_gone(await self._visitor.visit(url, start=False)):

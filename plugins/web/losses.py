@@ -7,12 +7,13 @@ longer be read is lost, and the crawl must not replace the result that has it.
 """
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
 from plugins.http.session import MAX_REDIRECTS
 from plugins.web.frontier import RECORDED, Result
+from plugins.web.urls import is_login_url
 
 Results = Mapping[str, Result]
 """URL -> what a crawl found there."""
@@ -74,6 +75,27 @@ def compare_crawls(before: Results, now: Results) -> Losses:
     return Losses(reasons, missing, count, halved=2 * read < len(pages))
 
 
+def compare_after_edit(before: Results, now: Results, seeds: Iterable[str]) -> Losses:
+    """Compare with a crawl that may have had other options, or that version 1.0.0 has made.
+
+    The fields may be different ones, so only titles are compared. The new options may reach fewer pages on purpose, so
+    a much smaller result is suspicious only if a start page has changed too. Version 1.0.0 stored no titles.
+    """
+    before, now = _keep_titles(before), _keep_titles(now)
+    losses = compare_crawls(before, now)
+    if all(result.detail for result in before.values() if result.kind in RECORDED):
+        starts = ((_resolve_url(before, url), _resolve_url(now, url)) for url in seeds)
+        losses.halved &= any(old is not None and old != new for old, new in starts)
+    return losses
+
+
+def _keep_titles(results: Results) -> Results:
+    return {
+        url: Result(result.kind, result.detail.partition(":")[0]) if result.kind in RECORDED else result
+        for url, result in results.items()
+    }
+
+
 def _explain_loss(before: Results, now: Results, url: str) -> str:
     """Why the page to which this URL led is lost; "" if it is not."""
     old, new = _resolve_url(before, url), _resolve_url(now, url)
@@ -81,10 +103,10 @@ def _explain_loss(before: Results, now: Results, url: str) -> str:
         return ""
     if new is not None and new.kind == "failed":
         return new.detail
-    if new is not None and new.kind == "login" and old.kind != "login":
-        return "it now asks for a password"
     if new is not None and (new.kind == "gone" or new.detail == old.detail):
         return ""
+    if new is not None and new.kind == "login" and old.kind != "login" and old.detail:
+        return "it now asks for a password"
     if now[url].kind == "redirect" and before[url].kind in RECORDED:
         return f"it now redirects temporarily to {now[url].detail.partition('?')[0]}"
     return ""
@@ -105,9 +127,14 @@ def _find_replaced_pages(before: Results, now: Results) -> dict[str, str]:
     return {
         url: f"it is one of {len(urls)} pages that now have the same title and fields"
         for urls in changed.values()
-        if len({before[url].detail for url in urls}) > 1
+        if len({before[url].detail or _guess_content(url, now[url]) for url in urls}) > 1
         for url in urls
     }
+
+
+def _guess_content(url: str, now: Result) -> str:
+    """Stands in for the digest that version 1.0.0 did not store: ordinary URLs did not all have one login form."""
+    return url if now.kind == "login" and not is_login_url(url) else ""
 
 
 def _find_broken_sitemaps(before: Results, now: Results) -> dict[str, str]:

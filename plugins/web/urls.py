@@ -63,9 +63,13 @@ def site_of(url: str) -> str:
     return url.split("/", 3)[2].removeprefix("www.")
 
 
+def is_login_url(url: str) -> bool:
+    return _LOGIN.match(url) is not None
+
+
 def leads_to_login(url: str, target: str) -> bool:
     """Whether a redirect leads from an ordinary URL to one that looks like a login page."""
-    return _LOGIN.match(target) is not None and _LOGIN.match(url) is None
+    return is_login_url(target) and not is_login_url(url)
 
 
 def check_address(field: str, url: str) -> None:

@@ -7,6 +7,7 @@ import pytest
 
 from plugins.api import CollectError, Permanent
 from plugins.web.crawl import CrawlCollector
+from plugins.web.frontier import RECORDED, Frontier, Result
 from plugins.web.page import read_html
 from tests.plugins.test_web import Site, links, site
 
@@ -98,6 +99,7 @@ async def test_a_crawl_that_loses_pages_fails_until_that_is_accepted(
         ),
         ({"/": page("home", *"abcd")}, 5),
         ({"/b": redirect("/new"), "/new": page("b"), "/c": redirect("/", 301)}, 6),
+        ({"/a": page("a") + '<input type="password">'}, 7),
         ({"/a": page("a2", "new"), "/b": page("b2"), "/new": {"status": 403}}, 7),
     ],
     ids=str,
@@ -105,6 +107,53 @@ async def test_a_crawl_that_loses_pages_fails_until_that_is_accepted(
 async def test_a_site_may_change(shop: Site, change: dict[str, Any], count: int) -> None:
     shop.pages |= change
     assert len(await shop.crawl_and_publish()) == count
+
+
+@pytest.fixture(params=["edited", "upgraded"])
+async def shop_without_notes(shop: Site, request: pytest.FixtureRequest) -> Site:
+    """The task has changed since the crawl, or the crawl was made by version 1.0.0, which stored only URLs."""
+    shop.notes = {}
+    if request.param == "upgraded":
+        assert shop.replaced is not None
+        ((key, position),) = shop.replaced.items()
+        crawled, old = Frontier(shop.cache), Frontier(shop.cache)
+        await crawled.restore(position)
+        for url, result in crawled.results.items():
+            if result.kind in RECORDED:
+                old.set_result(url, Result("page"))
+        shop.replaced = {key: await old.save()}
+    return shop
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"/b": {"status": 403}},
+        {"/b": redirect("/login?next=b")},
+        {"/b": FORM, "/c": FORM},
+        {"/": CAPTCHA},
+        {"/": FORM},
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("options", [{"fields": {"link": "a"}}, {"hosts": ["other.example"]}], ids=str)
+async def test_losses_are_noticed_after_an_edit_or_an_upgrade(
+    shop_without_notes: Site, change: dict[str, Any], options: dict[str, Any]
+) -> None:
+    shop_without_notes.pages |= change
+    with pytest.raises(Permanent, match="collect state reset"):
+        await shop_without_notes.crawl(**options)
+
+
+async def test_a_site_may_change_after_an_edit_or_an_upgrade(shop_without_notes: Site) -> None:
+    shop_without_notes.pages |= {"/b": {"status": 404}, "/c": page("c2")}
+    assert len(await shop_without_notes.crawl(fields={"link": "a"})) == 6
+
+
+@pytest.mark.parametrize("options", [{"depth": 0}, {"max_pages": 1}, {"include": ["/"]}], ids=str)
+async def test_an_edit_may_narrow_a_crawl(shop: Site, options: dict[str, Any]) -> None:
+    shop.notes = {}
+    assert await shop.crawl(**options) == ["/"]
 
 
 async def test_refused_pages_are_dead_letters(shop: Site) -> None:

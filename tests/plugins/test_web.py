@@ -35,6 +35,8 @@ class Site:
         self.unchanged: list[str] = []
         self.notes: dict[str, Any] = {}
         """The notes of the last published run."""
+        self.replaced: dict[str, Any] | None = None
+        """The final positions of that run."""
         api.handler = self._answer
 
     async def _answer(self, request: web.Request) -> web.Response:
@@ -53,11 +55,17 @@ class Site:
         context = plugin_context(decode(kind.Options, options), http=self.api.pool.session)
         await source.initialize(msgspec.structs.replace(context, cache=self.cache))
         request = CollectRequest(
-            task="t", run=f"r{len(self.api.asked)}", since=since and Since("", since), notes=self.notes
+            task="t",
+            run=f"r{len(self.api.asked)}",
+            since=since and Since("", since),
+            notes=self.notes,
+            replaced=self.replaced,
         )
+        self._positions = {}
         for plan in await source.plan(request):
             async for batch in source.collect(CollectContext(request=request, shard=plan, resume=resume)):
                 self.batches.append(batch)
+                self._positions[plan.key] = batch.end
         self._planned = getattr(source, "notes", {})
         return [record for batch in self.batches for record in batch.records]
 
@@ -67,7 +75,7 @@ class Site:
 
     async def crawl_and_publish(self, **options: Any) -> list[str]:
         paths = await self.crawl(**options)
-        self.notes = self._planned
+        self.notes, self.replaced = self._planned, self._positions
         return paths
 
     @property

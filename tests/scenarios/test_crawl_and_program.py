@@ -90,13 +90,15 @@ async def test_a_crawl_that_is_locked_out_keeps_the_result_until_the_user_accept
     async with serving() as site, mesh:
         site.handler = page
         source = {"plugin": "crawl", "urls": [site.url("/0")], "robots": False}
-        await submit(
-            node, {"name": "crawl", "source": source, "sink": {"plugin": "jsonl", "path": "out.jsonl"}}
-        )
+        spec = {"name": "crawl", "source": source, "sink": {"plugin": "jsonl", "path": "out.jsonl"}}
+        await submit(node, spec)
         await finished(node, "crawl")
         assert await crawl_again() == ("partial", 3)
         refused.add("/2")
         assert await crawl_again() == await crawl_again() == ("failed", 3)
+        async with node.client() as client:
+            await client.replace("crawl", {**spec, "source": {**source, "links": True}})
+        assert await crawl_again() == ("failed", 3)
         async with node.client() as client:
             await client.request("DELETE", "/v1/tasks/crawl/state", dict)
         assert await crawl_again() == ("partial", 2)

@@ -85,6 +85,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `policy`: what the tenant may use. The node that runs the job sets it.
     `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
     `notes`: only for a job that plans: what earlier runs have noted about the source.
+    `replaced`: only for a job that plans a full run; see `CollectRequest`.
     `shards`, `records`, `complete`: only for a job that publishes: the finished shards, the number of their records,
     and whether no shard failed. `positions`: the `position_digest` of each of the `shards`.
     `past`: only for a job that plans or publishes. An older steward sends none.
@@ -120,6 +121,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     policy: TenantPolicy | None = None
     past: TaskPast | None = None
     positions: tuple[int, ...] = ()
+    replaced: dict[str, Any] | None = None
 
     @property
     def sink_run(self) -> str:

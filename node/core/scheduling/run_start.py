@@ -1,7 +1,10 @@
 """What a new run starts from: the cursor, the gaps, or the run that it retries. Also makes the jobs for its shards."""
 
+from typing import Any
+
 from msgspec import json, structs
 
+from node.core.forecast.past_runs import GOOD
 from node.core.protocol.jobs import Job, position_digest
 from node.core.scheduling.dead_letters import left, passed, records
 from node.core.scheduling.past import is_refresh_pending, summarize_past
@@ -168,6 +171,8 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_i
     if run.known is None:
         run.known = merge.fields(work.facts, run.generation) if spec.transform else {}
     publishes = run.solo or (shard is run.step and run.phase == "publish")
+    plans = shard is run.step and run.phase == "plan"
+    notes = merge.notes(work.facts, run.generation, work.desired.cursor_revision) if plans else {}
     finished = run.finished() if publishes else ()
     # A new generation replaces the runs that a sink knows. A full refresh must not add to other rows either.
     refreshes = spec.mode == "incremental" and is_refresh_pending(work, run.generation)
@@ -200,10 +205,22 @@ def job_of(work: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_i
         pause=work.pauses,
         high=shard.high,
         least=run.least if run.solo else 0,
-        notes=merge.notes(work.facts, run.generation, work.desired.cursor_revision)
-        if shard is run.step and run.phase == "plan"
-        else {},
+        notes=notes,
+        replaced=_find_replaced_positions(work, run) if plans and spec.mode == "full" and not notes else None,
     )
+
+
+def _find_replaced_positions(work: LiveTask, run: LiveRun) -> dict[str, Any] | None:
+    """The final positions of the last published run, as `CollectRequest.replaced` describes them."""
+    runs, reset = work.facts.runs, work.desired.reset_generation
+    for name in sorted(runs.keys() - work.replays, reverse=True):
+        if (fact := merge.run_fact(runs[name].facts)) is not None and fact.published:
+            if fact.generation < reset:
+                return None
+            ended = (runs[fact.origin].ended if fact.origin in runs else {}) | runs[name].ended
+            return {key: shard.position for key, shard in ended.items()}
+    pruned = any(summary.states.get(state) for summary in work.facts.summaries for state in GOOD)
+    return {} if pruned and not 0 < reset == run.generation else None
 
 
 def _reported_letters(run: LiveRun) -> int:

@@ -121,7 +121,8 @@ class Controls:
             before = reader.effective.spec
             fresh = int(identity(spec, self.registry) != identity(before, self.registry))
             timed = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
-            return [wish("replace", {"spec": details["spec"], "generation": fresh, "rescheduled": timed})]
+            change = {"spec": details["spec"], "generation": fresh, "rescheduled": timed, "edited": True}
+            return [wish("replace", change)]
         if action in ("normal", "unusual"):
             return [wish(action, {}, _judged(reader, action, details["run"]))]
         if action == "state":
