@@ -60,9 +60,6 @@ TIME_SLICE = 10.0
 before it has committed anything, so that a long step is completed eventually.
 """
 
-UNRESPONSIVE_SLICE = 90.0
-"""The same for a worker that does not respond. Draining it means killing it, so the watchdog gets to judge it first."""
-
 MAX_IDLE_CPU = 1.0
 """Seconds of CPU time after which a worker without jobs is killed: a job has left a busy thread behind."""
 
@@ -327,16 +324,21 @@ class Pool:
             worker.stop_job(key, drain=True)
 
     def _must_yield(self, worker: Worker, tenant: str, counts: Counter[str], now: float) -> bool:
-        """Whether the worker has to make room for a job of this tenant. `counts`: the busy workers of each tenant."""
+        """Whether the worker has to make room for a job of this tenant. `counts`: the busy workers of each tenant.
+
+        A turn does not end while the worker starts or does not respond. It could only be killed then, and a task that
+        hangs would be started again for ever instead of being blamed. The watchdog limits how long that takes.
+        """
         surplus = counts[worker.tenant] - counts[tenant]
         if worker.tenant == tenant:
-            if worker.reserved_for or worker.unresponsive:  # the probation ends, or the watchdog acts
+            if worker.reserved_for:  # the probation ends by itself
                 return False
         elif surplus != 1 or counts[tenant]:
             return surplus > 1
+        if not worker.ready or worker.unresponsive:
+            return False
         interruptions = max((self._interrupted.get(key, (0,))[0] for key in worker.jobs), default=0)
-        time_slice = UNRESPONSIVE_SLICE if worker.unresponsive else TIME_SLICE
-        return now - worker.turn_began >= max(time_slice, TIME_SLICE * (1 << interruptions))
+        return now - worker.turn_began >= TIME_SLICE * (1 << interruptions)
 
     def _count_probation(self, worker: Worker, elapsed: float) -> None:
         if worker.reserved_for and worker.ready:

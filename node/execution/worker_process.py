@@ -210,7 +210,7 @@ class Worker(asyncio.Protocol):
                 case BundleProgress():
                     self._on_progress(message)
                 case Ready():
-                    self.ready = True
+                    self.ready, self.turn_began = True, asyncio.get_running_loop().time()
                 case Heartbeat(committing):
                     self.watchdog.record_heartbeat(committing)
                 case PluginLogged(event, fields):

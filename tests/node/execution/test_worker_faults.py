@@ -206,6 +206,40 @@ async def test_tenants_take_turns_if_their_jobs_never_end(node: Node) -> None:
     assert node.most_processes == 1
 
 
+async def test_a_task_that_hangs_is_blamed_although_another_tenant_waits(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On a busy host, the CPU time that proves a hang takes much longer than a turn."""
+    monkeypatch.setattr(watchdog, "HANG_CPU", 1e9)
+    node.submit("faulty", "a", fault="backtrack")
+    await node.pid("faulty")
+    pool = node.runner._pool
+    (worker,) = pool._workers
+    await eventually(lambda: worker.unresponsive)
+    node.submit("waiting", "b")
+    await eventually(lambda: bool(pool._queues))
+    pool.tick(asyncio.get_running_loop().time() + 3600)
+    assert not worker.draining
+    monkeypatch.setattr(watchdog, "HANG_CPU", 1.5)
+    assert (await node.outcome("faulty")).blamed
+    await node.assert_complete("waiting", 10)
+
+
+async def test_a_turn_does_not_end_before_the_worker_has_started(node: Node) -> None:
+    node.submit("first", "a")
+    node.submit("second", "b")
+    pool = node.runner._pool
+    await eventually(lambda: bool(pool._workers))
+    (worker,) = pool._workers
+    os.kill(worker.pid, signal.SIGSTOP)
+    await eventually(lambda: bool(pool._queues))
+    pool.tick(asyncio.get_running_loop().time() + 3600)
+    assert worker.ready or not worker.draining
+    os.kill(worker.pid, signal.SIGCONT)
+    await node.assert_complete("first", 10)
+    await node.assert_complete("second", 10)
+
+
 async def test_a_tenant_gives_up_its_second_worker_at_once(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
