@@ -47,7 +47,7 @@ _MONTHS = {
     )
 }
 MAX_LAYOUT = 200
-"""Characters of a layout. The node compiles it when a task is submitted."""
+"""Characters of a layout. The node checks it when a task is submitted."""
 _COMMA = re.compile(r"[+-]?(?:\d{1,3}(?:[. '\u00a0\u202f]\d{3})+|\d+)(?:,\d+)?", re.ASCII)
 _POINT = re.compile(r"[+-]?(?:\d{1,3}(?:,\d{3})+|\d+)(?:\.\d+)?", re.ASCII)
 _FIRST_DAY = date(1970, 1, 1).toordinal()
@@ -79,14 +79,18 @@ def layout(name: str) -> Layout:
         return Layout(name, functools.partial(_number, pattern=_COMMA if name == COMMA else _POINT))
     if name in EPOCHS:
         return Layout(name, functools.partial(_since_epoch, unit=EPOCHS[name]))
-    return Layout(name, functools.partial(_instant, pattern=_pattern(name)))
+    return Layout(name, functools.partial(_instant, pattern=re.compile(_translate_layout(name), re.ASCII)))
 
 
 def check_layouts(named: Mapping[str, str]) -> None:
-    """Raises InvalidOption if the option `formats`, field -> layout, names an unknown layout."""
+    """Raises InvalidOption if the option `formats`, field -> layout, names an unknown layout.
+
+    This runs in the node, so it does not compile the layouts: each takes about a millisecond.
+    """
     for field, name in named.items():
         try:
-            layout(name)
+            if name not in (COMMA, POINT, *EPOCHS):
+                _translate_layout(name)
         except ValueError as error:
             raise InvalidOption(
                 "formats",
@@ -137,7 +141,7 @@ def _read(name: str, value: Any) -> bool:
 
 
 @functools.lru_cache(maxsize=256)
-def _pattern(name: str) -> re.Pattern[str]:
+def _translate_layout(name: str) -> str:
     """The expression for a layout in the directives of `strptime`. Raises ValueError."""
     if len(name) > MAX_LAYOUT:
         raise ValueError(f"it is longer than {MAX_LAYOUT} characters")
@@ -154,7 +158,7 @@ def _pattern(name: str) -> re.Pattern[str]:
     if not ({"d", "Y"} <= seen or {"d", "y"} <= seen) or not seen & {"m", "b"}:
         raise ValueError("it needs a day, a month and a year")
     groups = "".join(f"(?P<{name}>)?" for name in "MSpzf" if "H" in seen and f"(?P<{name}>" not in text)
-    return re.compile(text + groups if "H" in seen else text + _TIME, re.ASCII)
+    return text + groups if "H" in seen else text + _TIME
 
 
 def _instant(value: Any, *, pattern: re.Pattern[str]) -> Key | None:

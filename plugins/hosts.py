@@ -52,6 +52,8 @@ def normalize_host(host: str, *, http: bool = False) -> str:
     `http`: an HTTP client connects to it. These use IDNA 2008, and other drivers use IDNA 2003. The two encode a few
     names differently, such as `straße.example`. For other drivers, such a name must be written in its ASCII form.
     """
+    if len(host.removesuffix(".")) > MAX_NAME_LENGTH:  # encoding an international name takes quadratic time
+        raise InvalidHost(host)
     with contextlib.suppress(ValueError):
         if "%" not in host:
             return str(ipaddress.ip_address(host))

@@ -5,6 +5,7 @@ fails, each field is converted separately and the rules run on the fields that c
 error.
 """
 
+import asyncio
 import re
 from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType, UnionType
@@ -160,19 +161,31 @@ class SpecChecker:
 
     def check_file(self, value: Any) -> list[Checked]:
         """Check a task that may have `sinks`. Returns a task for each of them. Raises InvalidSpec with every error."""
-        found: list[Checked] = []
+        return [checked for checked in self._check_each_sink(value) if checked is not None]
+
+    async def check_file_in_turns(self, value: Any) -> list[Checked]:
+        """Like `check_file`, but yield to the event loop between two sinks, because each repeats the whole check."""
+        results: list[Checked | None] = []
+        for checked in self._check_each_sink(value):
+            results.append(checked)
+            if isinstance(value, dict) and "sinks" in value:
+                await asyncio.sleep(0)
+        return [checked for checked in results if checked is not None]
+
+    def _check_each_sink(self, value: Any) -> Iterator[Checked | None]:
+        """Yield the task of each sink, or None if it is invalid. Raises InvalidSpec after the last one."""
         items: dict[tuple[str, str], ProblemItem] = {}
         for sink, table in split_sinks(value).items():
             try:
-                found.append(self.check_object(table))
+                yield self.check_object(table)
             except InvalidSpec as error:
                 for item in error.items:
                     section, slash, rest = item.pointer[1:].partition("/")
                     item.pointer = sink + slash + rest if section == "sink" else item.pointer
                     items[item.pointer, item.message] = item
+                yield None
         if items:
             raise InvalidSpec(list(items.values())[:MOST])
-        return found
 
     def check_object(self, value: Any) -> Checked:
         """Check a task given as a decoded JSON value. Raises InvalidSpec with every error."""
@@ -201,15 +214,10 @@ class SpecChecker:
         """`single`: the user gave one sink as a table, not a list."""
         self._assign_tenant(spec, problems)
         check_rules(spec, lambda: self._plugins.context, problems)
+        _encode_within_limit(spec, problems)  # the size bounds the effort of checking the options
         self._check_plugins(spec, problems, single=single)
         problems.raise_any()
-        data = _ENCODER.encode(spec)
-        if len(data) > MAX_BYTES:
-            problems.add(
-                "", f"the task has {len(data)} bytes; the limit is {MAX_BYTES}", remedy="shorten its options"
-            )
-            problems.raise_any()
-        return Checked(data, spec.tenant, spec.name, spec)
+        return Checked(_encode_within_limit(spec, problems), spec.tenant, spec.name, spec)
 
     def _check_plugins(self, spec: TaskSpec, problems: Problems, *, single: bool) -> None:
         placed, plugins = spec.placement != PlacementSpec(), self.plugins_for(spec)
@@ -251,6 +259,21 @@ class SpecChecker:
         if problems.has_error_at("/transform"):
             return []
         return [step(plugin, table) for plugin, table in found if plugin is not None]
+
+
+def _encode_within_limit(spec: TaskSpec, problems: Problems) -> bytes:
+    """Return the canonical form of the task. Raises InvalidSpec if it is too large, or cannot be encoded."""
+    try:
+        data = _ENCODER.encode(spec)
+    except ValueError:
+        message = "the task has text that is not Unicode, or a number with thousands of digits"
+        raise InvalidSpec([*problems.items, ProblemItem(pointer="", message=message)]) from None
+    if len(data) > MAX_BYTES:
+        problems.add(
+            "", f"the task has {len(data)} bytes; the limit is {MAX_BYTES}", remedy="shorten its options"
+        )
+        problems.raise_any()
+    return data
 
 
 def _check_depth(task: Any, problems: Problems) -> None:

@@ -258,6 +258,8 @@ def origin(template: str) -> URL | None:
 
 
 def check_url(template: str) -> None:
+    if not template.startswith("{parent"):
+        check_hosts("url", template)  # first, because `URL` takes minutes to encode a very long host
     try:
         url = origin(template)
     except ValueError:
@@ -268,5 +270,3 @@ def check_url(template: str) -> None:
         raise InvalidOption(
             "url", "contains a user name or password", remedy='use auth = {type = "basic", …}'
         )
-    if url is not None:
-        check_hosts("url", template)

@@ -73,8 +73,7 @@ def leads_to_login(url: str, target: str) -> bool:
 
 
 def check_address(field: str, url: str) -> None:
-    if "://" in url:
-        check_hosts(field, url)
+    check_hosts(field, url)  # first, because `URL` takes minutes to encode a very long host
     if normal(url) is None:
         raise InvalidOption(field, "must be http or https, without a user", allowed="https://example.org/…")
 

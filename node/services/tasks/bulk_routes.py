@@ -34,6 +34,8 @@ BATCH_TIMEOUT = 300.0
 """Seconds allowed for the whole body to arrive, not counting the time that the mesh spends on it."""
 TURN = 50
 """Lines that are checked in one turn of the loop: about 2 ms."""
+LONG_LINE = 2048
+"""Bytes above which a line gets a turn of its own, because the effort of a check grows with the size."""
 IN_FLIGHT = 8
 """Groups that are being made durable while the next are checked; more would only hold memory."""
 TOGETHER = 64
@@ -64,7 +66,7 @@ class Batch:
         self._ids.extend([None] * len(lines))
         checked: list[tuple[int, Checked]] = []
         for index, line in enumerate(lines, start):
-            if index % TURN == 0:
+            if index % TURN == 0 or len(line) > LONG_LINE:
                 await asyncio.sleep(0)  # yield to other work, however fast the body arrives
             if line.strip():
                 try:

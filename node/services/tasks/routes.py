@@ -82,7 +82,7 @@ async def create(request: web.Request) -> web.Response:
     """
     check_parameters(request, "durability", "force")
     router, key = part(request, TaskRouter), given_key(request)
-    specs, has_sinks = _checked(request, router, await read_body(request))
+    specs, has_sinks = await _checked(request, router, await read_body(request))
     submitted = await router.submit(
         specs,
         key=key,
@@ -97,14 +97,14 @@ async def create(request: web.Request) -> web.Response:
     return task_answer(task, status=status, headers={**headers, "Location": f"/v1/tasks/{task.id}"})
 
 
-def _checked(request: web.Request, router: TaskRouter, body: bytes) -> tuple[list[Checked], bool]:
+async def _checked(request: web.Request, router: TaskRouter, body: bytes) -> tuple[list[Checked], bool]:
     """The tasks of a submit, and whether it has `sinks`."""
     checker, is_json = router.checker(own_tenant(request)), request.content_type != TOML
     if is_json and router.precedent and (checked := checker.check_like(router.precedent, body)):
         return [checked], False
     value = decode_task(request, body)
     with refused_if_invalid():
-        specs = checker.check_file(value)
+        specs = await checker.check_file_in_turns(value)
     if is_json:
         router.precedent = checker.lasting_precedent(body, specs[0]) or router.precedent
     return specs, "sinks" in value
@@ -114,7 +114,7 @@ async def plan(request: web.Request) -> web.Response:
     check_parameters(request, "force")
     value = decode_task(request, await read_body(request))
     with refused_if_invalid():
-        specs = part(request, TaskRouter).checker(own_tenant(request)).check_file(value)
+        specs = await part(request, TaskRouter).checker(own_tenant(request)).check_file_in_turns(value)
     return json_answer(await part(request, SubmitPlans).plan(specs, force=parameter_flag(request, "force")))
 
 

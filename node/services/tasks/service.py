@@ -51,7 +51,7 @@ class Tasks(Service):
     async def _create(self, arguments: dict[str, Any]) -> list[str]:
         """Submit a task file for another service. Returns the ids when the tasks are durable."""
         with routes.refused_if_invalid():
-            specs = self._router.checker().check_file(arguments["task"])
+            specs = await self._router.checker().check_file_in_turns(arguments["task"])
         return (await self._router.submit(specs, key=arguments["key"], durability=None)).ids
 
     def _apply_retry(self) -> None:

@@ -87,7 +87,7 @@ async def try_task(request: web.Request) -> web.Response:
     check_parameters(request)
     value = decode_task(request, await read_body(request))
     with refused_if_invalid():
-        specs = part(request, TaskRouter).checker(own_tenant(request)).check_file(value)
+        specs = await part(request, TaskRouter).checker(own_tenant(request)).check_file_in_turns(value)
     record_change(request, None, {"source": specs[0].spec.source})
     return json_answer(await part(request, Trials).sample(specs))
 

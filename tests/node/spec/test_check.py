@@ -430,9 +430,19 @@ def test_only_the_first_hundred_errors_are_listed() -> None:
         for module in ("node.spec.problems", "plugins.options"):
             patch.setattr(f"{module}.nearest", lambda word, _words: looked.append(word))
         assert len(errors(many)) == 100
+        many = {
+            f"k{number}": 1 for number in range(2000)
+        }  # the options of a larger task are not checked at all
         assert len(errors({"source": {"plugin": "api", **many}})) == 100
         assert len(errors({"sink": [{"plugin": "log", **many}] * 3})) == 100
     assert len(looked) <= 600, "three specs, each checked twice"
+
+
+def test_a_value_that_cannot_be_stored_is_an_error() -> None:
+    for value in (16**5000, "\udc80"):
+        task = {**GOOD, "source": {"plugin": "api", "url": value}}
+        with pytest.raises(InvalidSpec, match="not Unicode"):
+            SpecChecker(registry(), facts()).check_object(task)
 
 
 def test_a_list_of_sinks_is_bounded() -> None:

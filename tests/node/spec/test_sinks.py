@@ -1,5 +1,6 @@
 """A task with `sinks` is one task for each of them."""
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from node.schema import ProblemItem
 from node.spec.check import Checked, SpecChecker
 from node.spec.problems import InvalidSpec
+from plugins.registry import Registry
 from tests.node.plugs import facts, registry
 
 GOOD: dict[str, Any] = {
@@ -84,3 +86,16 @@ def test_a_source_that_gives_each_record_once_cannot_feed_several_tasks() -> Non
     }
     with pytest.raises(InvalidSpec, match="only once"):
         SpecChecker(registry(), facts()).check_object(changed)
+
+
+async def test_other_work_runs_between_the_checks_of_two_sinks() -> None:
+    task = {
+        "name": "a",
+        "source": {"plugin": "bench"},
+        "sinks": {name: {"plugin": "discard"} for name in "xyz"},
+    }
+    checker = SpecChecker(Registry.installed(), facts())
+    checking = asyncio.create_task(checker.check_file_in_turns(task))
+    await asyncio.sleep(0)
+    assert not checking.done()
+    assert await checking == checker.check_file(task)

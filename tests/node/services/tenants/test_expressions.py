@@ -5,6 +5,7 @@ import fnmatch
 import functools
 import re
 from collections.abc import Callable
+from encodings import punycode
 from typing import Any
 
 import pytest
@@ -16,6 +17,8 @@ from tests.node.running import RunningNode, over
 from tests.node.services.alerts.inbox import configure, firing
 from tests.node.services.tenants.conftest import SMALL
 from tests.scenarios.mesh import until
+
+LONG_HOST = "".join(map(chr, range(0x4E00, 0x4E00 + 300)))
 
 
 def test_only_plugins_without_expressions_and_input_run_in_the_node() -> None:
@@ -83,6 +86,7 @@ async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
         ({"plugin": "lines", "path": "a", "pattern": "(" * 9999}, "not a regular expression"),
         ({"plugin": "lines", "path": "a", "pattern": "a{99999999999999999999}"}, "not a regular expression"),
         ({"plugin": "crawl", "urls": ["https://example.org"], "fields": {"a": ":has(" * 99}}, "parentheses"),
+        ({"plugin": "lines", "path": "a", "pattern": "(" * 99_999}, "shorten its options"),
     ],
 )
 async def test_text_that_is_expensive_to_compile_is_refused(
@@ -91,6 +95,32 @@ async def test_text_that_is_expensive_to_compile_is_refused(
     with pytest.raises(ProblemError) as refused:
         await owner.submit({**SMALL, "source": source})
     assert error in str(refused.value.problem)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        {"plugin": "http", "url": f"https://{LONG_HOST}/"},
+        {"plugin": "csv", "path": f"https://{LONG_HOST}/"},
+        {"plugin": "crawl", "urls": [f"//{LONG_HOST}/"]},
+        {"plugin": "redis", "url": f"redis://{LONG_HOST}/"},
+    ],
+)
+async def test_a_long_international_host_is_refused_before_it_is_encoded(
+    owner: Client, monkeypatch: pytest.MonkeyPatch, source: dict[str, Any]
+) -> None:
+    """Punycode takes quadratic time: minutes for a host that fits into a task."""
+    encoded: list[str] = []
+
+    def record(text: str, _extended: object) -> list[int]:
+        encoded.append(text)
+        return []
+
+    monkeypatch.setattr(punycode, "insertion_unsort", record)
+    with pytest.raises(ProblemError) as refused:
+        await owner.submit({**SMALL, "source": source})
+    assert "must name a host" in str(refused.value.problem)
+    assert not encoded
 
 
 async def test_a_submit_neither_compiles_nor_evaluates_patterns(
@@ -106,6 +136,7 @@ async def test_a_submit_neither_compiles_nor_evaluates_patterns(
         monkeypatch.setattr(module, name, functools.partial(record, getattr(module, name)))
     (node.root / "marked1.log").write_text("marked\n")
     source = {"plugin": "lines", "path": "marked[0-9].*", "pattern": "(?P<marked>.*)"}
-    ended = await over(owner, (await owner.submit({**SMALL, "source": source})).id)
+    transform = [{"plugin": "fields", "types": {"day": "date"}, "formats": {"day": "marked %d.%m.%Y"}}]
+    ended = await over(owner, (await owner.submit({**SMALL, "source": source, "transform": transform})).id)
     assert (ended.state, ended.run and ended.run.records.written) == ("succeeded", 1)
     assert not [text for text in used if "marked" in text]
