@@ -27,11 +27,14 @@ So a shard may report a number first and text later, or the reverse. The later r
 
 import itertools
 import math
+import operator
 import re
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
-from decimal import Decimal
-from typing import Any, NamedTuple
+from decimal import MAX_PREC, Context, Decimal
+from typing import Any, NamedTuple, Self
+
+from plugins.digits import exact
 
 Key = tuple[int, Any]
 """`(domain, comparable)`: the sort key of a value."""
@@ -74,6 +77,44 @@ _MONTHS = {"month": 1, "quarter": 3, "year": 12}
 _DAYS = {"day": 1, "week": 7}
 
 
+def _compare_digits(test: Callable[[Any, Any], bool]) -> Callable[[Any, Any], bool]:
+    def compare(self: "LongNumber", other: Any) -> Any:
+        return test(self.digits, _to_decimal(other)) if isinstance(other, int | float) else NotImplemented
+
+    return compare
+
+
+class LongNumber(float):
+    """The sort key of a number that a float would round. It compares by all its `digits`, and calculates as a float.
+
+    A plain Decimal would not do, because Python compares it with the binary value of a float: the float 0.1 would lie
+    above 0.100000000000000001.
+    """
+
+    digits: Decimal
+
+    def __new__(cls, digits: Decimal) -> Self:
+        number = super().__new__(cls, digits)
+        number.digits = digits
+        return number
+
+    __lt__, __le__ = _compare_digits(operator.lt), _compare_digits(operator.le)
+    __gt__, __ge__ = _compare_digits(operator.gt), _compare_digits(operator.ge)
+    __eq__, __ne__ = _compare_digits(operator.eq), _compare_digits(operator.ne)
+
+    def __hash__(self) -> int:
+        return hash(self.digits)
+
+
+def _to_decimal(number: float) -> Decimal:
+    return number.digits if isinstance(number, LongNumber) else Decimal(str(number))
+
+
+def _parse_fraction(text: str) -> float:
+    number = exact(text)
+    return LongNumber(number) if isinstance(number, Decimal) else number
+
+
 def value_of(record: Mapping[str, Any], field: str) -> Any:
     """The value of a field; None if there is none. `attributes.updated` names a nested field."""
     if field in record or "." not in field:
@@ -98,8 +139,10 @@ def parse(value: Any) -> Key | None:
         return None
     if isinstance(value, int):
         return (NUMBER, value)
-    if isinstance(value, (float, Decimal)):
-        return (NUMBER, float(value)) if math.isfinite(value) else None
+    if isinstance(value, float):
+        return (NUMBER, value) if math.isfinite(value) else None
+    if isinstance(value, Decimal):
+        return (NUMBER, _parse_fraction(str(value))) if math.isfinite(value) else None
     if isinstance(value, dict) and value.keys() == {"text"} and isinstance(value["text"], str):
         return (STRING, value["text"])  # only cursors have this form, never records
     return None
@@ -115,7 +158,7 @@ def _parse_text(text: str) -> Key | None:
             if nanoseconds is not None:
                 return (INSTANT, nanoseconds)
         elif len(bare) <= MAX_NUMBER and (match := _NUMBER.fullmatch(bare)):
-            number = float(bare) if match["real"] or match["bare"] else int(bare)
+            number = _parse_fraction(bare) if match["real"] or match["bare"] else int(bare)
             if not isinstance(number, float) or math.isfinite(number):
                 return (NUMBER, number)
     return (STRING, text)
@@ -174,6 +217,8 @@ def spell(key: Key) -> Any:
     domain, value = key
     if domain == NUMBER and isinstance(value, int) and not -(2**63) <= value < 2**64:
         return str(value)  # `parse` reads it back as a number; msgspec encodes integers up to 64 bits only
+    if isinstance(value, LongNumber):
+        return str(value.digits)
     if domain != INSTANT:
         return value
     seconds, rest = divmod(value, 10**9)
@@ -354,6 +399,8 @@ def minus(value: Any, amount: float) -> Any:
     key = parse(value)
     if key is None or key[0] == STRING:
         return value
+    if isinstance(key[1], LongNumber):
+        return canonical(Context(MAX_PREC).subtract(key[1].digits, _to_decimal(amount)))
     return spell((key[0], key[1] - (round(amount * 1e9) if key[0] == INSTANT else amount)))
 
 

@@ -8,7 +8,7 @@ from decimal import Decimal
 from typing import Any, Literal, NamedTuple
 
 from plugins import formats, ordering
-from plugins.digits import EXACT, exact, from_json
+from plugins.digits import EXACT, from_json
 
 Type = Literal["text", "integer", "number", "boolean", "date", "instant", "json"]
 DOMAINS: dict[str, int] = {
@@ -140,7 +140,7 @@ def _number(layout: formats.Layout, text: str, *, whole: bool) -> int | float | 
     value: int | float = key[1]
     if isinstance(value, int):
         return value
-    number = exact(text) if layout is formats.STANDARD else value
+    number = value.digits if isinstance(value, ordering.LongNumber) else value
     if whole and number != int(number):
         raise ValueError
     return int(number) if whole else number

@@ -57,7 +57,7 @@ def near(field: str, low: Any, high: Any = None) -> Filter:
 def _bson(domain: int, value: Any, outwards: float) -> Any:
     """Return the bound as a BSON value.
 
-    `plugins.ordering` rounds a Decimal128 to a float, but the server compares exactly: there, the decimal 10.1 is above
+    A bound is sent as a float, but the server compares exactly: there, the decimal 10.1 is above
     the float 10.1. So a number is moved `outwards` to the next float.
     """
     if domain == ordering.INSTANT:

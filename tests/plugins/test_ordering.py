@@ -1,6 +1,7 @@
 import datetime as dt
 import itertools
 from decimal import Decimal
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -197,3 +198,14 @@ def test_a_number_beyond_64_bits_is_spelt_as_text_that_is_the_same_number(value:
 def test_digits_that_are_no_number_python_holds_are_text(text: str) -> None:
     assert ordering.canonical(text) == text
     assert ordering.parse(text) != ordering.parse(0)
+
+
+@given(st.lists(st.integers(-2000, 2000), min_size=2, max_size=8), st.sampled_from([str, Decimal]))
+def test_numbers_compare_by_all_digits(offsets: list[int], form: type[Any]) -> None:
+    """Decimal is the oracle. Around 1700000000.1, floats are 238 billionths apart."""
+    numbers = [Decimal("1700000000.1") + Decimal(offset).scaleb(-9) for offset in offsets]
+    first, second = numbers[:2]
+    assert Decimal(High().over(map(form, numbers)).best) == max(numbers)
+    assert ordering.after(ordering.canonical(form(first)))(form(second)) == (second > first)
+    assert (ordering.parse(form(first)) == ordering.parse(str(second))) == (first == second)
+    assert ordering.parse(ordering.minus(form(first), 0)) == ordering.parse(first)

@@ -306,3 +306,15 @@ async def test_equal_values_in_other_spellings(task: Task) -> None:
     assert await task.collect() == [1, 2, 3]
     task.run(f"{INSERT} (4, '2024-01-05 00:00:00'), (5, '2024-01-05')")
     assert await task.collect() == [4, 5]
+
+
+async def test_a_decimal_cursor_with_more_digits_than_a_float(task: Task) -> None:
+    kind = "decimal(30,12)" if task.options.url else "text"
+    task.run(f"CREATE TABLE t (id int PRIMARY KEY, at {kind})")
+    rows = [f"{INSERT} ({9 - tick}, '1700000000.10000000000{tick}')" for tick in range(6)]
+    task.run(*rows[:3])
+    assert await task.collect(rows[3]) == [7, 8, 9]
+    task.run(rows[4])
+    assert await task.collect(rows[5]) == [5, 6]
+    assert await task.collect() == [4]
+    assert await task.collect() == []

@@ -33,6 +33,7 @@ CURSORS: dict[str, Callable[[int], Any]] = {
     ),
     "numbers": lambda tick: [tick, float(tick), Decimal128(str(tick))][tick % 3],
     "decimals": lambda tick: Decimal128(f"{tick / 10 + 0.1:.2f}"),
+    "long decimals": lambda tick: Decimal128(f"1700000000.1{tick:010d}"),
     "digits": lambda tick: str(tick + 3),
     "text": lambda tick: f"v{tick:05d}",
     "id": lambda tick: ObjectId(f"65b8f0c2a1b2c3d4e5f{tick:05d}"),
