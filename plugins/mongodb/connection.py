@@ -40,7 +40,7 @@ class MongoOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         "connectTimeoutMS", "heartbeatFrequencyMS", "localThresholdMS", "serverSelectionTimeoutMS", "socketTimeoutMS",
         "timeoutMS", "maxConnecting", "maxIdleTimeMS", "maxPoolSize", "minPoolSize", "waitQueueTimeoutMS",
         "maxStalenessSeconds", "readConcernLevel", "readPreference", "readPreferenceTags", "retryReads",
-        "journal", "retryWrites", "w", "wTimeoutMS",
+        "journal", "retryWrites", "w", "wTimeout", "wTimeoutMS",
         "ssl", "tls", "tlsAllowInvalidCertificates", "tlsAllowInvalidHostnames", "tlsDisableOCSPEndpointCheck",
         "tlsInsecure",
     })  # fmt: skip

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 SCHEMES = ("redis", "rediss")
 PORT = 6379
 URL_OPTIONS = frozenset({
-    "client_name", "db", "health_check_interval", "protocol", "retry_on_timeout", "username",
+    "client_name", "db", "health_check_interval", "max_connections", "protocol", "retry_on_timeout", "username",
     "socket_connect_timeout", "socket_keepalive", "socket_timeout",
     "ssl_ca_data", "ssl_cert_reqs", "ssl_check_hostname", "ssl_min_version",
 })  # fmt: skip
