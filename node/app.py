@@ -98,6 +98,7 @@ class App:
         self.config, self._join, self._salvage, self._services = config, join, salvage, services
         self.version = distribution_version("collect-node")
         self._life = AsyncExitStack()
+        self._stopping = False
         self.quotas = Quotas()
 
     async def start(self) -> Start:
@@ -382,7 +383,8 @@ class App:
     # ---- end
 
     async def stop(self, *, leave: bool = True) -> None:
-        """`leave`: first let jobs commit, hand the slots to others, and tell the members."""
+        """`leave`: first let jobs commit, hand the slots to others, and tell the members. A node leaves only once."""
+        leave, self._stopping = leave and not self._stopping, True
         if leave:
             self.core.executor.pause(paused=True)
             self.core.steward.give_away()

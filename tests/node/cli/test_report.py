@@ -1,13 +1,14 @@
 """`collect report` and `collect doctor`."""
 
 import json
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from node.cli.app import run
 from node.cli.failures import FAILED, OK, UNREACHABLE
-from tests.node.running import RunningNode
+from tests.node.running import RunningNode, ready
 
 Capture = pytest.CaptureFixture[str]
 
@@ -31,10 +32,13 @@ def test_a_report_has_the_stages_nodes_and_causes_of_a_run(mesh: RunningNode, ca
     assert run(["report", "reported", "--run", "none"]) == FAILED
 
 
-def test_the_doctor_examines_a_node_or_says_why_none_answers(mesh: RunningNode, capsys: Capture) -> None:
-    assert run(["doctor"]) == OK
-    assert "good     clocks" in capsys.readouterr().out
+def test_the_doctor_examines_a_node_or_says_why_none_answers(tmp_path: Path, capsys: Capture) -> None:
+    """The node is a fresh one, because the doctor also reports the failed tasks of other tests."""
+    with closing(RunningNode(tmp_path)) as node:
+        node.run(ready(node.app))
+        assert run(["doctor", "--url", node.url]) == OK
+        assert "good     clocks" in capsys.readouterr().out
+        assert run(["doctor", "--url", node.url.replace("http", "https")]) == UNREACHABLE
+        assert "is open, but" in capsys.readouterr().out
     assert run(["doctor", "--url", "http://127.0.0.1:9"]) == UNREACHABLE
     assert "nothing listens on port 9" in capsys.readouterr().out
-    assert run(["doctor", "--url", mesh.url.replace("http", "https")]) == UNREACHABLE
-    assert "is open, but" in capsys.readouterr().out
