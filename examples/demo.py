@@ -19,10 +19,10 @@ from typing import Any
 
 from rich.console import Console
 
+from collect_node.client.client import Client
+from collect_node.schema.tasks import TERMINAL, Shard, Task
 from examples.bars import Bars
 from examples.nodes import DemoError, Mesh, Node
-from node.client.client import Client
-from node.schema import TERMINAL, Shard, Task
 
 HERE = Path(__file__).parent
 OUT = Path("out/demo")

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from node.client.client import Client
+from collect_node.client.client import Client
 
 COMMAND = Path(sys.executable).with_name("collect-node")
 NAMES = ("a", "b", "c")

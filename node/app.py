@@ -16,6 +16,7 @@ import msgspec
 import zmq
 from structlog import get_logger
 
+from collect_node.client import tokens
 from gossip.config import SwimConfig
 from gossip.identity import Boot, NodeId
 from gossip.member import Member, State
@@ -24,7 +25,6 @@ from node.api.access import TokenBearers
 from node.api.app import create_app
 from node.api.auth import ApiToken, check_exposure
 from node.api.server import Web, bind_http
-from node.client import tokens
 from node.clock import boottime
 from node.config.config import Config
 from node.core.machine import Core, CoreConfig
@@ -36,10 +36,10 @@ from node.execution.runner import Runner
 from node.execution.secrets import Secrets
 from node.files import CannotStart, DataDirectory
 from node.membership.bootstrap import Given, Start, decide
-from node.membership.isolation import AddressCheck, IsolationCheck
 from node.membership.join_client import enter
 from node.membership.mdns import Found, Mdns
 from node.membership.membership import Membership
+from node.membership.reachability import AddressCheck, IsolationCheck
 from node.membership.seeds import Formerly, Seeds
 from node.membership.swim_driver import Identity, Settings
 from node.runtime.compaction import Pace

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from http import HTTPStatus
 
-from node.schema import Problem, ProblemItem
+from collect_node.schema.tasks import Problem, ProblemItem
 
 
 class Refused(Exception):

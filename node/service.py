@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Literal, NamedTuple, TypeVar, cast
 
 from structlog import get_logger
 
+from collect_node.schema.cluster import Concern
 from node.api.app import Guard, Witness
 from node.api.route import Route
 from node.config.config import Config
@@ -32,11 +33,10 @@ from node.runtime.locks import Locks
 from node.runtime.quotas import Quotas
 from node.runtime.settings import MeshSettings
 from node.runtime.task_counts import TaskCounts
-from node.schema import Concern
 from node.security.access_tokens import AccessTokens
-from node.security.commons import Commons
 from node.security.keyring import KeyRing
 from node.security.roster import Roster
+from node.security.shared_records import Commons
 from plugins.net import NetworkRules
 from plugins.registry import Registry
 

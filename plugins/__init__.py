@@ -29,6 +29,6 @@
 A run has three steps. The collector plans it as shards. Each shard is collected in batches, and the sink commits
 the records of a batch together with the shard's position. When all shards are done, the sink publishes the run.
 
-Everything here may import `plugins.api`. Nothing here imports the node. One entry-point line in the package's
+Everything here may import `collect_node.plugin`. Nothing here imports the node. One entry-point line in the package's
 metadata names each plugin.
 """

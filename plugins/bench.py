@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
@@ -21,7 +21,7 @@ from plugins.api import (
     ShardPlan,
     SinkContext,
 )
-from plugins.options import about
+from collect_node.plugin.options import about
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
 MAX_CELLS, MAX_BATCH_BYTES = 500_000, 16 << 20
@@ -39,7 +39,7 @@ class BenchOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     payload: Annotated[str, about("Any text. It has no effect.", "x")] = ""
 
 
-class BenchCollector:
+class BenchSource:
     """Synthetic records, always the same. One shard; positions count records."""
 
     modes = frozenset({"full"})

@@ -16,8 +16,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from plugins import ordering
-from plugins.api import Position, Since
+from collect_node.plugin import Position, Since, ordering
 
 MAX_KEYS = 100_000
 """The most keys that a plan reads for one cursor value."""

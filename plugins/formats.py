@@ -1,6 +1,7 @@
 """Reads dates and numbers that are not in the standard form, such as 31.01.2024, 31/Jan/2024:10:00:00 or 1.234,5.
 
-`plugins.ordering` compares instants in RFC 3339 and plain numbers. A *layout* reads other spellings into the same
+`collect_node.plugin.ordering` compares instants in RFC 3339 and plain numbers. A *layout* reads other spellings into
+the same
 keys. A task names it in an option, or `recognise` finds it in a sample. A sample that fits two layouts is refused,
 because 01/02/2024 may be a day in January or in February.
 """
@@ -11,8 +12,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date
 from typing import Any, NamedTuple
 
-from plugins.options import InvalidOption
-from plugins.ordering import INSTANT, NUMBER, STRING, Key, is_mark, parse
+from collect_node.plugin.options import InvalidOption
+from collect_node.plugin.ordering import INSTANT, NUMBER, STRING, Key, is_mark, parse
 
 COMMA, POINT = "1.234,5", "1,234.5"
 EPOCHS = {"epoch": 10**9, "epoch_ms": 10**6, "epoch_us": 10**3, "epoch_ns": 1}

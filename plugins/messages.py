@@ -4,9 +4,9 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from plugins.api import Record, Rejected
-from plugins.digits import are_many, exact
-from plugins.options import about
+from collect_node.plugin import Record, Rejected
+from collect_node.plugin.exact_json import are_many, exact
+from collect_node.plugin.options import about
 
 Format = Annotated[
     Literal["json", "text"],

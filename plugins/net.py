@@ -18,9 +18,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from plugins import api
-from plugins.api import CollectError, Permanent, Retryable
-from plugins.hosts import InvalidHost, normalize_host
+from collect_node import plugin
+from collect_node.plugin import CollectError, Permanent, Retryable
+from collect_node.plugin.hosts import InvalidHost, normalize_host
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -95,7 +95,7 @@ class NetworkRules:
         proxy: str = "",
         no_proxy: Iterable[str] = (),
         ca_file: Path | str | None = None,
-        max_download: int = api.MAX_DOWNLOAD,
+        max_download: int = plugin.MAX_DOWNLOAD,
     ) -> None:
         self.allow = tuple(ipaddress.ip_network(network) for network in allow)
         self.deny = tuple(ipaddress.ip_network(network) for network in deny)
@@ -153,7 +153,7 @@ class NetworkRules:
         )
 
     async def check_host(self, host: str, port: int) -> list[str]:
-        """For plugins that open their own connections; see `plugins.api.Network`.
+        """For plugins that open their own connections; see `collect_node.plugin.Network`.
 
         A driver may take any address, so all addresses must be allowed.
         """
@@ -178,7 +178,7 @@ def require_valid_host(host: str) -> None:
         raise Permanent(f"{error}, so no connection is made", code="network") from None
 
 
-async def address_of(network: api.Network | None, host: str, port: int) -> str:
+async def address_of(network: plugin.Network | None, host: str, port: int) -> str:
     """A checked address to give a driver in place of the name. With several, picks the first that connects."""
     if network is None:
         return host

@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
-from plugins.api import Effect, Permanent
-from plugins.options import nearest, schema
+from collect_node.plugin import Effect, Permanent
+from collect_node.plugin.options import nearest, schema
 
 OWN = "collect-node"
 KINDS = ("collector", "sink", "transform")
@@ -192,7 +192,7 @@ def fault_of(kind: str, plugin: Any) -> str | None:
     if missing:
         return f"it lacks {', '.join(missing)}"
     if kind == "sink" and not isinstance(getattr(plugin, "effect", None), Effect):
-        return "it lacks effect, a plugins.api.Effect"
+        return "it lacks effect, a collect_node.plugin.Effect"
     return None
 
 

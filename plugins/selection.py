@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
-from plugins import formats, ordering
-from plugins.api import CollectContext, CollectRequest, Dropped, Permanent, Record
-from plugins.options import nearest
+from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Record, ordering
+from collect_node.plugin.options import nearest
+from plugins import formats
 
 Sample = Callable[[str], Iterable[Any]]
 """Returns the first values of a field in the source."""

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from plugins.api import Position
+from collect_node.plugin import Position
 
 MOST = 10_000
 """A sink asks for a commit at this many records. Even a small record may take 2 KB of memory."""

@@ -1,5 +1,5 @@
 """With REQUIRE_ALL=1 in the environment nothing may be skipped: what is missing is a failure. Several processes get the
-tests in the order that `tests.dealing` gives."""
+tests in the order that `tests.distribution` gives."""
 
 import gc
 import os
@@ -12,7 +12,7 @@ import pytest
 from hypothesis import settings
 
 from node.tuning import freeze_loaded
-from tests.dealing import dealt
+from tests.distribution import dealt
 
 pytest_plugins = ["tests.servers"]
 

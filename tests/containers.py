@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from node.client.client import Client
+from collect_node.client.client import Client
 from tests.docs.blocks import DEPLOYING, commands
 from tests.scenarios.mesh import until
 from tests.test_deploy import DEPLOY

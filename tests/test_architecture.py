@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("gossip", "node", "plugins", "sharding", "state", "tui")
+PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "tui")
 EXAMPLE = ROOT / "examples" / "plugin"
 IMPURE = {
     "aiohttp", "asyncio", "concurrent", "ctypes", "fcntl", "glob", "io", "logging", "multiprocessing", "os", "pathlib",
@@ -20,25 +20,27 @@ IMPURE = {
 """What reaches for the clock, the disk, the network, other threads or chance."""
 
 ROOMS = (
-    "gossip", "sharding", "state", "plugins",
-    "node.clock", "node.address", "node.schema", "node.causes", "node.problems", "node.files", "node.tuning",
-    "node.client", "node.spec", "node.config", "node.security", "node.transport", "node.membership", "node.core",
+    "collect_node", "gossip", "sharding", "state", "plugins",
+    "node.clock", "node.address", "node.error_summary", "node.problems", "node.files", "node.tuning",
+    "node.spec", "node.config", "node.security", "node.transport", "node.membership", "node.core",
     "node.backup", "node.execution", "node.runtime", "node.api", "node.service", "node.services",
     "tui", "node.check", "node.cli", "node.app", "node.__main__",
 )  # fmt: skip
 """A room may import what stands before it, never what stands after it."""
 
 LAYERS = {
+    "collect_node": ("collect_node", "aiohttp", "msgspec", "yarl"),
     "gossip": ("gossip", "msgspec"),
     "sharding": ("sharding", "gossip", "msgspec", "xxhash"),
     "state": ("state", "sharding", "gossip", "cryptography", "pycrdt", "pyroaring", "msgspec", "xxhash"),
     "plugins": (
+        "collect_node",
         "plugins", "msgspec", "aiohttp", "aiormq", "asyncmy", "asyncpg", "bson", "jmespath", "obstore", "pamqp",
         "pyarrow", "pymongo", "redis", "yarl", "feedparser", "multidict", "protego", "selectolax", "webencodings",
     ),
-    "tui": ("tui", "node.client", "node.schema", "rich", "msgspec"),
+    "tui": ("tui", "collect_node", "rich", "msgspec"),
     "node": (
-        "jwt", "obstore", "pyrage",
+        "collect_node", "jwt", "obstore", "pyrage",
         "node", "gossip", "sharding", "state", "plugins", "tui", "aiohttp", "cronsim", "cyclopts", "dns", "msgspec",
         "prometheus_client", "psutil", "pyroaring", "rich", "structlog", "uvloop", "yaml", "yarl", "zeroconf", "zmq",
         "cryptography", "redis",
@@ -95,7 +97,8 @@ def room(module: str) -> str:
 
 def folder(module: str) -> str:
     """Loose files of `node` are rooms of their own."""
-    return module if module.count(".") == 1 and module.startswith("node.") else module.rpartition(".")[0]
+    is_loose = module.count(".") == 1 and module.startswith("node.")
+    return module if is_loose or (ROOT / module.replace(".", "/")).is_dir() else module.rpartition(".")[0]
 
 
 def below(module: str, allowed: tuple[str, ...]) -> bool:
@@ -193,12 +196,12 @@ def test_the_tui_speaks_http_only() -> None:
 
 
 def test_the_plugin_example_needs_the_api_only() -> None:
-    """A third party's package builds on `plugins.api` (in its tests, on `plugins.testing` too)."""
+    """A third party's package builds on `collect_node.plugin` (in its tests, on `collect_node.plugin.testing` too)."""
     known = (
-        "plugins.api",
-        "plugins.options",
-        "plugins.ordering",
-        "plugins.testing",
+        "collect_node.plugin",
+        "collect_node.plugin.options",
+        "collect_node.plugin.ordering",
+        "collect_node.plugin.testing",
         "plugins.registry",
         "collect_example",
         "msgspec",

@@ -12,7 +12,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 SOURCE = Path(__file__).resolve().parent.parent
-PACKAGES = {"gossip", "node", "plugins", "sharding", "state", "tui"}
+PACKAGES = {"collect_node", "gossip", "node", "plugins", "sharding", "state", "tui"}
 ROWS = 500
 
 

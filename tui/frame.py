@@ -7,7 +7,8 @@ from rich.panel import Panel
 from rich.table import Column, Table
 from rich.text import Text
 
-from node.schema import Node, Task
+from collect_node.schema.cluster import Node
+from collect_node.schema.tasks import Task
 from tui import view
 from tui.panels import (
     FRAME,

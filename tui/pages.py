@@ -4,9 +4,11 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from node.client.alerts import AlertStatus
-from node.client.client import Client
-from node.schema import Diagnosis, Failures, LogEntry, Tenant
+from collect_node.client.client import Client
+from collect_node.schema.access import Tenant
+from collect_node.schema.alerts import AlertStatus
+from collect_node.schema.cluster import Diagnosis
+from collect_node.schema.tasks import Failures, LogEntry
 
 
 async def _why(client: Client, ref: str) -> list[str]:

@@ -6,7 +6,8 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from node.schema import NO_NODE, TASK_STATES, Band, Cluster, Node, Shard, Task
+from collect_node.schema.cluster import Cluster, Node
+from collect_node.schema.tasks import NO_NODE, TASK_STATES, Band, Shard, Task
 
 Place = Literal["cluster", "nodes", "node", "task"]
 SORTS = ("state", "name", "rate", "progress", "priority")

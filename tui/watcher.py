@@ -8,8 +8,9 @@ from typing import Any
 
 import msgspec
 
-from node.client.client import Client, ProblemError, Unreachable
-from node.schema import TASK_STATES, Cluster, Task
+from collect_node.client.client import Client, ProblemError, Unreachable
+from collect_node.schema.cluster import Cluster
+from collect_node.schema.tasks import TASK_STATES, Task
 from tui.pages import OF_MESH, OF_TASK
 from tui.view import HISTORY, RANKS, Looking, Page, Snapshot, named
 

@@ -10,9 +10,9 @@ from typing import Any
 
 from aiohttp import web
 
+from collect_node.schema.access import ROLES
 from node.api.route import Caller, Route, own_tenant
 from node.problems import Refused, refuse
-from node.schema import ROLES
 from node.security.access_tokens import PREFIX, AccessTokens, is_damaged, verifier_of
 
 EVERY = 0.25

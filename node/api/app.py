@@ -12,13 +12,13 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
+from collect_node.schema.tasks import Problem
 from node.api import openapi
 from node.api.connections import CONNECTIONS, ConnectionLimits
 from node.api.response import ENCODER
 from node.api.route import CONTEXT, PROBLEM, REQUEST_ID, ROUTES, Context, Route
 from node.api.sessions import SESSIONS, Sessions
 from node.problems import Refused, problem
-from node.schema import Problem
 
 log = logging.getLogger(__name__)
 

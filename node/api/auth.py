@@ -18,13 +18,13 @@ from pathlib import Path
 
 from aiohttp import web
 
+from collect_node.schema.access import ROLES
 from node.address import host_of, is_loopback
 from node.api.access import TokenBearers, require_role, require_scope
 from node.api.route import CALLER, Caller, route_of
 from node.api.sessions import SESSIONS
 from node.clock import boottime
 from node.problems import Refused, refuse
-from node.schema import ROLES
 from node.security.keys import ClusterKey
 from state.storage.durable import replace_file
 

@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from collect_node.schema.tasks import Problem
 from node.api.response import json_answer
 from node.api.route import CONTEXT, JSON, NDJSON, PROBLEM, Parameter, Route
-from node.schema import Problem
 
 COMMON_PROBLEMS = (400, 401, 500)
 """Error statuses that any operation except the probes can return."""

@@ -12,10 +12,10 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from collect_node.schema.spec import Limits, Retry, Seconds
 from node.api.connections import CONNECTIONS, FREE
 from node.api.route import TOML, own_tenant
 from node.problems import bad_parameter, invalid, refuse
-from node.schema import Limits, Retry, Seconds
 from node.spec.check import convert_fields, parse_json
 from node.spec.model import Section
 from node.spec.problems import Problems, nearest

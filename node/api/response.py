@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from collect_node.schema.tasks import Task
 from node.api.route import JSON, NDJSON, REQUEST_ID
-from node.schema import Task
 
 log = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeVar, cast
 from aiohttp import web
 from msgspec import Meta
 
-from node.schema import Role
+from collect_node.schema.access import Role
 
 T = TypeVar("T")
 

@@ -5,9 +5,9 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
+from collect_node.schema.access import AccessToken, Role
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Output, call
-from node.schema import AccessToken, Role
 
 
 def create(

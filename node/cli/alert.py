@@ -7,10 +7,10 @@ from urllib.parse import quote
 import msgspec
 from cyclopts import Parameter
 
+from collect_node.schema.alerts import AlertStatus, ReceiverTest, Severity, Silence
 from node.cli.failures import FAILED, OK, USAGE, Failure, clean
 from node.cli.output import emit, facts
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
-from node.client.alerts import AlertStatus, ReceiverTest, Severity, Silence
 
 T = TypeVar("T")
 

@@ -5,14 +5,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import Parameter
 
+from collect_node.schema.access import Audit, AuditEntry
 from node.cli.failures import FAILED, OK, PARTLY
 from node.cli.output import emit
 from node.cli.plan import change_lines
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
-from node.schema import Audit, AuditEntry
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 PAGE = 1000
 

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from node.backup.schema import BackupStatus, Drill
+from collect_node.schema.backup import BackupStatus, Drill
 from node.cli.failures import FAILED, OK, USAGE, Failure
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Output, call

@@ -7,7 +7,7 @@ from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 PAUSE = 0.01
 """Seconds between two requests, so that they measure the load instead of adding to it."""
@@ -56,7 +56,7 @@ class ControlLoad:
 
     async def _timed(self, name: str, call: Callable[[], Awaitable[Any]]) -> None:
         """Time one call. A refusal counts as an answer: the task may have ended already."""
-        from node.client.client import ProblemError
+        from collect_node.client.client import ProblemError
 
         start = perf_counter()
         try:

@@ -7,15 +7,15 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.bench_control import ControlLoad
 from node.cli.bench_tasks import running
 from node.cli.failures import FAILED, OK, USAGE, Failure
 from node.cli.output import facts
 from node.cli.session import DEFAULT, Endpoint, call
-from node.schema import TERMINAL, Task
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 POLL = 0.1
 COLUMNS = (

@@ -9,15 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from collect_node.schema.cluster import Cluster
+from collect_node.schema.tasks import TERMINAL
 from node.cli.bench_control import ControlLoad
 from node.cli.contexts import Target, target
 from node.cli.failures import FAILED, OK, USAGE, Failure
 from node.cli.output import facts
 from node.cli.session import DEFAULT, Endpoint, call
-from node.schema import TERMINAL, Cluster
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 POLL = 0.25
 SAMPLE = 200
@@ -109,7 +110,7 @@ class Bench:
 
     async def _submit_all(self, bodies: Sequence[bytes], urls: Sequence[str], connections: int) -> None:
         """Send all bodies through `connections` clients. Each client starts with a different node."""
-        from node.client.client import Client
+        from collect_node.client.client import Client
 
         waiting = iter(bodies)
 
@@ -129,7 +130,7 @@ class Bench:
 
     async def _lost(self) -> list[str]:
         """The ids in a sample that no node knows, or whose tasks have not ended."""
-        from node.client.client import ProblemError
+        from collect_node.client.client import ProblemError
 
         lost = []
         for ref in self.chance.sample(self.ids, min(SAMPLE, len(self.ids))):

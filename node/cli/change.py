@@ -6,19 +6,20 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from cyclopts import Parameter
 
+from collect_node.schema.spec import Limits, Retry
+from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.control import Yes
 from node.cli.failures import OK, USAGE, Failure, clean, refusal, refusal_code
 from node.cli.plan import change_lines
 from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, confirm, exit_code
 from node.cli.spec_files import read_specs
 from node.problems import invalid
-from node.schema import TERMINAL, Limits, Retry, Task
 from node.spec.difference import differences
 from node.spec.problems import InvalidSpec
 from node.spec.sinks import split_sinks
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 SECTIONS = {
     "priority": None,
@@ -108,7 +109,7 @@ def tasks_of(label: str, spec: dict[str, Any]) -> list[tuple[str, dict[str, Any]
 
 async def _losses(client: "Client", specs: list[tuple[str, dict[str, Any]]]) -> list[str]:
     """The changes of the tasks that would lose a cursor or a coverage."""
-    from node.client.client import ProblemError
+    from collect_node.client.client import ProblemError
 
     lines = []
     for _, spec in specs:
@@ -155,7 +156,7 @@ def _value(text: str) -> Any:
 
 async def _apply(client: "Client", specs: list[tuple[str, dict[str, Any]]]) -> list[Failure]:
     """Returns the refusals."""
-    from node.client.client import ProblemError
+    from collect_node.client.client import ProblemError
 
     refused: list[Failure] = []
     for label, spec in specs:

@@ -19,8 +19,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from collect_node.client.tokens import login_file
 from node.cli.failures import USAGE, Failure
-from node.client.login import login_file
 
 DEFAULT_URL = "http://127.0.0.1:8700"
 

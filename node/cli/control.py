@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import msgspec
 from cyclopts import Parameter
 
+from collect_node.schema.tasks import Task, is_selected
 from node.cli.failures import FAILED, OK, USAGE, Failure, problem_text, refusal_code
 from node.cli.output import Format, table
 from node.cli.session import DEFAULT, Endpoint, Flag, Ids, Many, Output, call, confirm, exit_code, seconds_of
 from node.cli.show import Ending, emit_tasks, task_line
-from node.schema import Task, is_selected
 from state.portions import in_portions
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 CONFLICT = 409
 """The status of a refusal that is due to the state of the task."""
@@ -217,7 +217,7 @@ def _each(ids: tuple[str, ...], request: Request) -> int:
     """Send one request per id. A refusal is reported and does not stop the others."""
 
     async def work(client: "Client") -> tuple[list[Task], list[str]]:
-        from node.client.client import ProblemError
+        from collect_node.client.client import ProblemError
 
         done: list[Task] = []
         refused: list[str] = []
@@ -240,7 +240,7 @@ def _each(ids: tuple[str, ...], request: Request) -> int:
 
 async def _apply(client: "Client", ref: str, request: Request) -> list[Task]:
     """If a task has `sinks`, sinks in another state are left alone. So a retry affects only failed sinks."""
-    from node.client.client import ProblemError
+    from collect_node.client.client import ProblemError
 
     done: dict[str, Task] = {}
     refused: ProblemError | None = None

@@ -6,14 +6,15 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from collect_node.schema.cluster import Concern, Diagnosis
+from collect_node.schema.tasks import NO_NODE
 from node.address import is_loopback
 from node.cli.failures import FAILED, OK, UNREACHABLE, clean
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Output, call
-from node.schema import NO_NODE, Concern, Diagnosis
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 WITHIN = 3.0
 
@@ -39,7 +40,7 @@ def doctor(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
 
 
 async def _examine(client: "Client") -> list[Diagnosis]:
-    from node.client.client import Unreachable
+    from collect_node.client.client import Unreachable
 
     try:
         health = (await client.cluster()).health

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Annotated, Protocol
 
 from cyclopts import Parameter
 
+from collect_node.schema.cluster import Drain, Node
 from node.cli.failures import OK, USAGE, Failure, clean
 from node.cli.session import DEFAULT, Endpoint, Flag, call
 from node.cli.watch import PATIENCE, POLL, QUIET
-from node.schema import Drain, Node
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 
 class Display(Protocol):

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from node.schema import Problem
+from collect_node.schema.tasks import Problem
 
 OK, FAILED, USAGE, PARTLY, UNREACHABLE = 0, 1, 2, 3, 4
 

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from collect_node.client.tokens import login_file
+from collect_node.schema.access import CreatedAccessToken, LoginCode, LoginStart
 from node.cli.contexts import target
 from node.cli.failures import OK, Failure, clean
 from node.cli.page import show
 from node.cli.session import DEFAULT, Endpoint, call
-from node.client.login import LoginCode, LoginStart, login_file
-from node.schema import CreatedAccessToken
 from state.storage.durable import replace_file
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 WAIT = 300.0
 """Seconds that the user has to sign in."""

@@ -8,11 +8,11 @@ from urllib.parse import urlsplit
 
 from cyclopts import Parameter
 
+from collect_node.schema.cluster import NODE_ROLES, Cluster, Node
 from node.cli.contexts import Target, current, every, target
 from node.cli.failures import OK, clean
 from node.cli.output import colourful, emit, facts, table
 from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, call
-from node.schema import NODE_ROLES, Cluster, Node
 
 
 def cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:

@@ -3,15 +3,15 @@
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from node.backup.schema import Import, TaskHistory
+from collect_node.schema.backup import Import, TaskHistory
+from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.failures import FAILED, OK, USAGE, Failure, clean
 from node.cli.output import emit
 from node.cli.restore import import_tasks
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, Ref, Tenant, call
-from node.schema import TERMINAL, Task
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 POLL, STOP_WITHIN = 0.2, 120.0
 """Seconds between checks of a paused task, and seconds that its shards have to stop."""

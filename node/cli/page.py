@@ -6,13 +6,13 @@ import sys
 import webbrowser
 from typing import TYPE_CHECKING
 
+from collect_node.client.tokens import folder
 from node.cli.failures import OK
 from node.cli.session import DEFAULT, Endpoint, call
-from node.client.tokens import folder
 from state.storage.durable import replace_file
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 
 def open_page(*, endpoint: Endpoint = DEFAULT) -> int:

@@ -5,13 +5,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from collect_node.schema.tasks import SubmitPlan
 from node.cli.failures import Failure, clean, refusal
 from node.cli.output import emit, facts
 from node.cli.session import Endpoint, Output, call, exit_code
-from node.schema import SubmitPlan
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 Specs = list[tuple[str, dict[str, Any]]]
 
@@ -45,7 +45,7 @@ async def _plans(
     client: "Client", specs: Specs, *, force: bool
 ) -> tuple[list[list[SubmitPlan]], list[Failure]]:
     """For each file the plans of its tasks, and the refusals."""
-    from node.client.client import ProblemError
+    from collect_node.client.client import ProblemError
 
     plans, refused = list[list[SubmitPlan]](), list[Failure]()
     for label, spec in specs:

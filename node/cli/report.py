@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import msgspec
 from cyclopts import Parameter
 
-from node.causes import causes
+from collect_node.schema.tasks import Run, Shard
 from node.cli.failures import FAILED, OK, Failure, clean
 from node.cli.output import emit, facts, table
 from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call
-from node.schema import Run, Shard
+from node.error_summary import causes
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 SLOWEST = 5
 ADVICE = {

@@ -6,14 +6,14 @@ from urllib.parse import quote
 
 from cyclopts import Parameter
 
+from collect_node.schema.cluster import Allocation, ResourceUse
 from node.cli.failures import OK
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Output, call, seconds_of
-from node.client.resources import Allocation, ResourceUse
 from node.spec.units import duration_text
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 Key = Annotated[str, Parameter(name="key", help="The rate_key of the target.")]
 Holder = Annotated[str, Parameter(name="holder", help="Your name for the permit.")]
@@ -52,7 +52,7 @@ def allocate(
         ttl: How long to hold the permit, from 1s to 1d.
         wait: How long to wait for it.
     """
-    from node.client.client import ProblemError, encode
+    from collect_node.client.client import ProblemError, encode
 
     end = time.monotonic() + seconds_of("--wait", wait)
     query, body = {"tenant": tenant}, encode({"ttl": seconds_of("--ttl", ttl)})

@@ -11,16 +11,23 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import msgspec
 
-from node.backup.schema import MAX_HISTORIES, MAX_HISTORY, Import, Imported, SharedRecords, TaskHistory
+from collect_node.schema.backup import (
+    MAX_HISTORIES,
+    MAX_HISTORY,
+    Import,
+    Imported,
+    SharedRecords,
+    TaskHistory,
+)
 from node.cli.failures import OK, PARTLY, USAGE, Failure, clean
 from node.cli.output import facts
 from node.cli.session import DEFAULT, Endpoint, Flag, Many, call, confirm
 from node.clock import wall_ms
 
 if TYPE_CHECKING:
+    from collect_node.client.client import Client
     from node.backup.replay import Replay
     from node.backup.stores import Store
-    from node.client.client import Client
 
 DIFFERS = "the mesh has or had another task of this name; --prefix restores it under a new name"
 OVERTAKEN = (

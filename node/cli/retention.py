@@ -4,10 +4,10 @@ from typing import Any
 
 import msgspec
 
+from collect_node.schema.tasks import Deletion
 from node.cli.failures import OK, PARTLY, USAGE, Failure
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call, confirm
-from node.schema import Deletion
 
 LONGEST = 6 * 3600.0
 """Seconds to wait. The nodes read every file of the sinks."""

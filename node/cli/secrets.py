@@ -6,10 +6,10 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from collect_node.schema.access import SecretChange
 from node.cli.failures import USAGE, Failure
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Many, Output, call, exit_code
-from node.schema import SecretChange
 
 Name = Annotated[str, Parameter(name="name", help="The name of the secret, as tasks write it.")]
 

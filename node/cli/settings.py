@@ -8,10 +8,10 @@ from urllib.parse import quote
 import msgspec
 from cyclopts import Parameter
 
+from collect_node.schema.cluster import SettingList, SettingRevision, SettingValue
 from node.cli.failures import OK, USAGE, Failure, clean
 from node.cli.output import Format, emit, facts
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
-from node.client.settings import SettingList, SettingRevision, SettingValue
 
 PATH = "/v1/config"
 Key = Annotated[str, Parameter(help="A key of `collect config list`.")]

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 import msgspec
 from cyclopts import Parameter
 
-from node.causes import causes
+from collect_node.schema.tasks import NO_NODE, QUARANTINED, Band, Run, Task, TaskPage
 from node.cli.failures import OK, USAGE, Failure, clean
 from node.cli.output import colourful, emit, facts, table
 from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, Ref, Tenant, call, confirm
-from node.schema import NO_NODE, QUARANTINED, Band, Run, Task, TaskPage
+from node.error_summary import causes
 from node.spec.units import duration_text
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 PAGE = 1000
 NAMED = 8

@@ -7,12 +7,12 @@ from typing import Any
 
 import msgspec
 
+from collect_node.client.tokens import folder
+from collect_node.schema.tasks import Coverage, Task
 from node.cli.control import Yes
 from node.cli.failures import OK, USAGE, Failure
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, confirm
-from node.client.tokens import folder
-from node.schema import Coverage, Task
 
 
 def get(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> int:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
+from collect_node.schema.tasks import BatchAnswer, Task
 from node.cli.change import known, tasks_of
 from node.cli.control import Yes
 from node.cli.failures import OK, PARTLY, USAGE, Failure, clean, refusal
@@ -17,11 +18,10 @@ from node.cli.session import DEFAULT, Endpoint, Flag, Output, call, confirm, exi
 from node.cli.show import emit_tasks
 from node.cli.spec_files import read_specs
 from node.cli.watch import follow
-from node.schema import BatchAnswer, Task
 from state.portions import in_portions
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 LINES, BYTES = 5000, 8 << 20
 """The most lines and bytes in one bulk request."""
@@ -114,7 +114,7 @@ def _complain(tasks: list[Task], refused: list[Failure]) -> None:
 async def _submit(
     client: "Client", specs: list[tuple[str, Any]], durability: int | None, *, force: bool
 ) -> tuple[list[Task], list[Failure]]:
-    from node.client.client import ProblemError
+    from collect_node.client.client import ProblemError
 
     tasks: list[Task] = []
     refused: list[Failure] = []

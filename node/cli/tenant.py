@@ -7,11 +7,11 @@ from urllib.parse import quote
 import msgspec
 from cyclopts import Parameter
 
+from collect_node.schema.access import GRANTS, QUOTAS, Tenant, TenantPolicy
 from node.cli.failures import OK, USAGE, Failure
 from node.cli.output import emit, facts
 from node.cli.session import DEFAULT, Endpoint, Output, call
-from node.schema import GRANTS, QUOTAS, Tenant, TenantPolicy
-from node.spec.isolation import own_folder
+from node.spec.tenant_grants import own_folder
 
 KEYS = TenantPolicy.__struct_fields__
 Name = Annotated[str, Parameter(name="name", help="The name of the tenant.")]

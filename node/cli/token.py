@@ -5,12 +5,12 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
+from collect_node.client import tokens
+from collect_node.schema.access import JoinToken, Verdict
 from node.cli.contexts import target
 from node.cli.failures import FAILED, OK, Failure
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
-from node.client import tokens
-from node.schema import JoinToken, Verdict
 
 Name = Annotated[
     str, Parameter(name="node", help="The node: its name, its id, or a unique prefix of the id.")

@@ -3,14 +3,14 @@
 import sys
 from typing import TYPE_CHECKING, Any
 
+from collect_node.schema.tasks import Finding, VerifyLine, VerifySummary
 from node.cli.failures import FAILED, OK, PARTLY, Failure
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
 from node.cli.show import Names, with_names
-from node.schema import Finding, VerifyLine, VerifySummary
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 
 def verify(

@@ -8,12 +8,12 @@ from datetime import timedelta
 from time import monotonic
 from typing import TYPE_CHECKING, Literal, Protocol
 
+from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.failures import FAILED, OK, PARTLY, USAGE, Failure, clean, problem_text
 from node.cli.session import DEFAULT, Endpoint, Ids, Ref, Tenant, call, seconds_of
-from node.schema import TERMINAL, Task
 
 if TYPE_CHECKING:
-    from node.client.client import Client
+    from collect_node.client.client import Client
 
 POLL = 0.5
 """Seconds between two requests for a task."""
@@ -94,7 +94,7 @@ async def _poll(
     client: "Client", refs: Sequence[str], tenant: str | None, last: list[Task], silent: float
 ) -> tuple[list[Task], str | None]:
     """The tasks now. If no node answers, the last known tasks and the reason, for up to `PATIENCE` seconds."""
-    from node.client.client import ProblemError, Unreachable
+    from collect_node.client.client import ProblemError, Unreachable
 
     try:
         return [task for ref in refs for task in await client.named(ref, tenant=tenant)], None

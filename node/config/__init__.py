@@ -9,5 +9,5 @@
 Each key's value comes from the first source that has it: flag, environment (`COLLECT_<SECTION>__<KEY>`), file,
 default. All errors are collected and reported at once.
 
-May import: node.schema, node.spec, msgspec.
+May import: collect_node.schema, node.spec, msgspec.
 """

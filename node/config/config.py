@@ -14,12 +14,12 @@ from typing import Any
 import msgspec
 import psutil
 
+from collect_node.plugin import MAX_DOWNLOAD
+from collect_node.schema.cluster import NODE_ROLES
 from node.config import values as v
 from node.config.sources import ConfigError, ConfigItem, Entry, current_folder, gather, is_there
 from node.config.stores import STORE_KEYS, StoreConfig, stores_of
 from node.config.values import Address
-from node.schema import NODE_ROLES
-from plugins.api import MAX_DOWNLOAD
 
 __all__ = ["Address", "Config", "ConfigError", "ConfigItem", "example_text", "load"]
 

@@ -16,7 +16,7 @@ T_co = TypeVar("T_co", covariant=True)
 MEMBER = re.compile(r"[A-Za-z0-9._:@-]{1,128}")
 """What may stand for the * of a key."""
 AMOUNTS = {"duration": units.duration, "size": units.size, "rate": units.rate}
-"""The title of a type in `node.schema` -> the parser for its text."""
+"""The title of a type in `collect_node.schema` -> the parser for its text."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

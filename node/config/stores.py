@@ -43,7 +43,7 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _check_sql_url(url: str) -> None:
-    from plugins.sql.place import OpenPassword, parse
+    from plugins.sql.url import OpenPassword, parse
 
     try:
         parse(url)

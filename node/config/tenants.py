@@ -2,8 +2,8 @@
 
 import ipaddress
 
+from collect_node.schema.access import TenantPolicy
 from node.config.setting import Setting
-from node.schema import TenantPolicy
 
 
 def _check(policy: TenantPolicy) -> None:

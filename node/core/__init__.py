@@ -14,5 +14,5 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `history`: a task with all its facts, on its way from a backup or another mesh
 - `counts`: counts tasks by state, and detects when a batch has ended
 
-May import `gossip`, `sharding`, `state`, `plugins`, `node.schema` and `node.spec`.
+May import `gossip`, `sharding`, `state`, `plugins`, `collect_node.schema` and `node.spec`.
 """

@@ -32,8 +32,8 @@ from state.envelope import Writer, writer_of
 from state.facts import Fact
 from state.ledger import Change
 from state.replication.antientropy import FAR_INTERVAL, SyncSchedule
-from state.replication.behind import ReplicationLag
 from state.replication.copies import CopyTracker
+from state.replication.lag import ReplicationLag
 from state.replication.messages import Send, Settled
 from state.replication.replicator import Replicator
 from state.snapshot import Kept, batch_of

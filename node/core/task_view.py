@@ -9,14 +9,8 @@ import functools
 
 import msgspec
 
-from gossip.identity import NodeId
-from node.core.forecast.prediction import seconds_left
-from node.core.machine import Core
-from node.core.scheduling.run import LiveRun
-from node.core.scheduling.run_start import covered_by, cursor_of
-from node.core.scheduling.task import LiveTask
-from node.core.shard_view import ShardReader
-from node.schema import (
+from collect_node.plugin import ordering
+from collect_node.schema.tasks import (
     QUARANTINED,
     Band,
     Coverage,
@@ -29,8 +23,14 @@ from node.schema import (
     Shard,
     Task,
 )
+from gossip.identity import NodeId
+from node.core.forecast.prediction import seconds_left
+from node.core.machine import Core
+from node.core.scheduling.run import LiveRun
+from node.core.scheduling.run_start import covered_by, cursor_of
+from node.core.scheduling.task import LiveTask
+from node.core.shard_view import ShardReader
 from node.spec.effective import Effective, effective
-from plugins import ordering
 from sharding.ids import TaskId
 from state import coverage as ranges
 from state import merge

@@ -5,7 +5,7 @@ jobs this node runs. This folder carries them out and knows nothing of slots, le
 
 Theory of operation. `Runner` runs a job on the event loop if all of its plugins allow that, otherwise in a
 worker process. `JobRun` carries out one job; for a shard it drives a `Pipeline`: source -> transforms ->
-sinks -> commit. The sinks hold the true position of a shard (see `plugins.api`). After a crash the next
+sinks -> commit. The sinks hold the true position of a shard (see `collect_node.plugin`). After a crash the next
 attempt asks the sinks for their positions and continues there. Reports only inform the core: exactly-once
 delivery never depends on them.
 
@@ -35,5 +35,5 @@ delivery never depends on them.
     roots            the folders in which plugins may read and write
     secrets          looks up secret values and removes them from texts
 
-May import `plugins`, `node.core.protocol`, `node.schema`, `node.spec`, `node.problems` and `node.clock`.
+May import `plugins`, `node.core.protocol`, `collect_node.schema`, `node.spec`, `node.problems` and `node.clock`.
 """

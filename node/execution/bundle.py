@@ -16,6 +16,7 @@ from typing import Any, cast
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.plugin import Batch, PositionMoved, RecordError, RecordsRefused, Sink, VerifiableSink
 from node.core.protocol.jobs import Bundle, Counts, JobKey, Report
 from node.execution.job import failed
 from node.execution.loop import Control, StopReason
@@ -23,7 +24,6 @@ from node.execution.pipeline import finish
 from node.execution.plugins import JobPlugins, PluginHost
 from node.execution.sink_check import SinkConflict, is_verifiable, verify_sink
 from node.spec.shape import Shape
-from plugins.api import Batch, PositionMoved, RecordError, RecordsRefused, Sink, VerifiableSink
 
 _EMPTY = Batch("", [], None, None)
 

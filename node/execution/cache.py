@@ -3,9 +3,9 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from collect_node.plugin import Retryable
 from node.execution.plugin_context import Ask
 from node.problems import Refused
-from plugins.api import Retryable
 from state.portions import in_portions
 
 LARGEST = 3 << 20
@@ -13,7 +13,7 @@ LARGEST = 3 << 20
 
 
 class TenantCache:
-    """See `plugins.api.Cache`."""
+    """See `collect_node.plugin.Cache`."""
 
     __slots__ = ("_ask", "_tenant")
 

@@ -16,9 +16,7 @@ from typing import Any
 
 import msgspec
 
-from node.core.protocol.jobs import DeadLetter
-from node.execution.secrets import clean, scrub, scrub_record
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
@@ -30,6 +28,8 @@ from plugins.api import (
     Rejected,
     ShardPlan,
 )
+from node.core.protocol.jobs import DeadLetter
+from node.execution.secrets import clean, scrub, scrub_record
 
 LONGEST_RAW = 64 * 1024
 """Characters of a malformed record that are kept. People read them; nobody replays megabytes."""

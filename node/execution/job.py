@@ -17,15 +17,7 @@ from typing import Any
 
 import msgspec
 
-from node.core.protocol.jobs import FixedPlan, Job, Report, missing_cursor, position_digest, unusable
-from node.execution.loop import Control, StopReason
-from node.execution.pipeline import Pipeline
-from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
-from node.execution.progress import Progress
-from node.execution.secrets import clean, scrub
-from node.execution.sink_check import ShardsLost, SinkConflict, is_verifiable, require_shards, verify_sink
-from node.execution.trial import short_sample
-from plugins.api import (
+from collect_node.plugin import (
     CollectError,
     Effect,
     Permanent,
@@ -35,7 +27,15 @@ from plugins.api import (
     ShardPlan,
     Sink,
 )
-from plugins.erasure import Erasure
+from collect_node.plugin.erasure import Erasure
+from node.core.protocol.jobs import FixedPlan, Job, Report, missing_cursor, position_digest, unusable
+from node.execution.loop import Control, StopReason
+from node.execution.pipeline import Pipeline
+from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
+from node.execution.progress import Progress
+from node.execution.secrets import clean, scrub
+from node.execution.sink_check import ShardsLost, SinkConflict, is_verifiable, require_shards, verify_sink
+from node.execution.trial import short_sample
 
 LONGEST_MESSAGE = 1000
 """Characters of an error text that are kept, because every replica stores it."""
@@ -363,7 +363,7 @@ def _check(plans: Sequence[ShardPlan]) -> None:
 class Failure(msgspec.Struct, frozen=True):
     """What went wrong in a job.
 
-    `after`, `patience`: as in `plugins.api.Retryable`. `expected`: the plugin raised the error on purpose.
+    `after`, `patience`: as in `collect_node.plugin.Retryable`. `expected`: the plugin raised the error on purpose.
     """
 
     code: str

@@ -7,10 +7,10 @@ jobs under the same limits.
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
+from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job
 from node.execution.shared_rate import rate_name
 from node.execution.watchdog import Verdict
-from node.schema import TaskSpec
 
 PER_WORKER = 512 << 20
 """A limit allows one worker per this many bytes. With more workers, the interpreters alone would use it up."""

@@ -23,15 +23,7 @@ import math
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 
-from node.core.protocol.jobs import DeadLetter, Report
-from node.execution.dead_letters import DeadLetters
-from node.execution.loop import Control, StopReason
-from node.execution.plugins import Cadence, JobPlugins, PluginHost
-from node.execution.progress import Progress
-from node.execution.sink_check import explain_lost_commits
-from node.execution.sinks import ShardSinks, same
-from node.execution.transforms import ShardTransforms
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectError,
     Collector,
@@ -40,6 +32,14 @@ from plugins.api import (
     PositionMoved,
     Retryable,
 )
+from node.core.protocol.jobs import DeadLetter, Report
+from node.execution.dead_letters import DeadLetters
+from node.execution.loop import Control, StopReason
+from node.execution.plugins import Cadence, JobPlugins, PluginHost
+from node.execution.progress import Progress
+from node.execution.sink_check import explain_lost_commits
+from node.execution.sinks import ShardSinks, same
+from node.execution.transforms import ShardTransforms
 
 _ONCE = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
 """For a replay of dead letters: one commit and one report, which lists every record that was rejected again."""

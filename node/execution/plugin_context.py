@@ -11,10 +11,10 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
+from collect_node.plugin import Metrics, Permanent, Retryable
+from collect_node.schema.cluster import Lock
 from node.clock import boottime
 from node.problems import Refused
-from node.schema import Lock
-from plugins.api import Metrics, Permanent, Retryable
 
 
 class Unlimited:

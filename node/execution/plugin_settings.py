@@ -13,7 +13,7 @@ EVERY = 0.5
 
 
 class PluginSettings:
-    """See `plugins.api.Settings`."""
+    """See `collect_node.plugin.Settings`."""
 
     __slots__ = ("_ask", "_plugin")
 

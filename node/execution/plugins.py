@@ -7,21 +7,7 @@ from typing import Any, Protocol, cast
 
 import msgspec
 
-from node.core.protocol.jobs import DeadLetter, Job
-from node.execution.cache import TenantCache
-from node.execution.dead_letters import ReplaySource
-from node.execution.isolation import Sandboxes
-from node.execution.loop import Turn
-from node.execution.plugin_context import Ask, AskLock, Gcra, TaskLocks, Unlimited
-from node.execution.plugin_settings import PluginSettings
-from node.execution.roots import FolderRoots
-from node.execution.secrets import Secrets, clean, scrub, scrub_record
-from node.execution.shared_rate import SharedRate, TenantResources, rate_name
-from node.problems import Refused
-from node.schema import TaskSpec
-from node.spec.effective import all_keyed
-from node.spec.isolation import grant_remedy, may_use_secret
-from plugins.api import (
+from collect_node.plugin import (
     MAX_DOWNLOAD,
     NO_CACHE,
     Budget,
@@ -42,8 +28,22 @@ from plugins.api import (
     SinkContext,
     Transform,
 )
-from plugins.hosts import REMEDY, list_recipients, refusal
-from plugins.options import OptionErrors, resolve
+from collect_node.plugin.hosts import REMEDY, list_recipients, refusal
+from collect_node.plugin.options import OptionErrors, resolve
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import DeadLetter, Job
+from node.execution.cache import TenantCache
+from node.execution.dead_letters import ReplaySource
+from node.execution.loop import Turn
+from node.execution.plugin_context import Ask, AskLock, Gcra, TaskLocks, Unlimited
+from node.execution.plugin_settings import PluginSettings
+from node.execution.roots import FolderRoots
+from node.execution.sandbox import Sandboxes
+from node.execution.secrets import Secrets, clean, scrub, scrub_record
+from node.execution.shared_rate import SharedRate, TenantResources, rate_name
+from node.problems import Refused
+from node.spec.effective import all_keyed
+from node.spec.tenant_grants import grant_remedy, may_use_secret
 
 _Secret = tuple[str, tuple[str, ...] | None]
 """A value, and the hosts that it is bound to."""

@@ -3,8 +3,8 @@
 import shutil
 from pathlib import Path
 
+from collect_node.plugin import Program
 from node.config.config import Config
-from plugins.api import Program
 from plugins.bridges.process import search_path
 
 

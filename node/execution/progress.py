@@ -9,12 +9,12 @@ from typing import Any
 
 import msgspec
 
+from collect_node.plugin import Batch, Dropped, Position
+from collect_node.plugin.ordering import begun, of_texts, value_of
 from node.core.forecast.streams import MOST_STREAMS, counted, is_name
 from node.core.protocol.jobs import Counts, DeadLetter, Report
 from node.execution.dead_letters import DeadLetters, with_digests
 from node.execution.plugins import Cadence, JobPlugins
-from plugins.api import Batch, Dropped, Position
-from plugins.ordering import begun, of_texts, value_of
 from state.facts import STAGES, Drops, Fields, Spent, StreamProfile, joined, united
 
 SHOWN = 100

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from structlog import get_logger
 
-from plugins.api import Permanent
-from plugins.tree import RESERVED, Tree, of_a_node
+from collect_node.plugin import Permanent
+from collect_node.plugin.tree import RESERVED, Tree, of_a_node
 from state.storage.durable import sync_folder
 
 if TYPE_CHECKING:

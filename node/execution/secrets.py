@@ -16,9 +16,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from plugins.api import Permanent, Retryable
+from collect_node.plugin import Permanent, Retryable
+from collect_node.plugin.options import MASK
 from plugins.masking import MIN_LENGTH, mask_text
-from plugins.options import MASK
 from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.durable import replace_file
 

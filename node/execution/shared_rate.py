@@ -9,10 +9,10 @@ from typing import Any
 
 import msgspec
 
+from collect_node.plugin import Budget, Permanent, Permit, Retryable
 from node.clock import boottime
 from node.execution.plugin_context import Ask, Unlimited
 from node.problems import Refused
-from plugins.api import Budget, Permanent, Permit, Retryable
 
 LATE = 0.03
 """Seconds by which a shard may miss its turn. After that it asks again, so that late requests do not bunch up."""
@@ -120,7 +120,7 @@ def _cancelled() -> bool:
 
 
 class TenantResources(msgspec.Struct, frozen=True):
-    """See `plugins.api.Resources`."""
+    """See `collect_node.plugin.Resources`."""
 
     ask: Ask
     tenant: str

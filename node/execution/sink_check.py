@@ -2,7 +2,7 @@
 
 The mesh keeps a task's cursor and the sink keeps its records, so either can go back in time without the other. Every
 run therefore compares them twice: before it stores anything, and again before it is published. `find_conflict` makes
-the decision. Sinks only report facts, through `plugins.api.VerifiableSink`; other sinks are not checked.
+the decision. Sinks only report facts, through `collect_node.plugin.VerifiableSink`; other sinks are not checked.
 
     foreign   The sink was written by another task with the same id. Ids derive from names and the first run is always
               "0-submit", so the sink would take the other task's run for this one.
@@ -21,10 +21,10 @@ from typing import Any, TypeGuard
 
 import msgspec
 
+from collect_node.plugin import Permanent, Retryable, SinkHistory, VerifiableSink
+from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, TaskPast, position_digest
 from node.execution.plugins import JobPlugins
-from node.schema import TaskSpec
-from plugins.api import Permanent, Retryable, SinkHistory, VerifiableSink
 from state.facts import FIRST_RUN, Millis
 
 RESUBMIT_WINDOW_MS = 86_400_000

@@ -19,10 +19,10 @@ from typing import Any
 
 import msgspec
 
+from collect_node.plugin import Batch, Permanent, Position, RecordError, RecordsRefused, Sink
 from node.execution.dead_letters import DeadLetters, RejectStep
 from node.execution.plugins import JobPlugins
 from node.execution.sink_check import is_verifiable, verify_sink
-from plugins.api import Batch, Permanent, Position, RecordError, RecordsRefused, Sink
 
 
 class ShardSink:

@@ -4,9 +4,9 @@ import functools
 
 import msgspec
 
+from collect_node.plugin import Batch, Dropped, RecordError, Transform
 from node.execution.dead_letters import DeadLetters, RejectStep
 from node.execution.plugins import JobPlugins
-from plugins.api import Batch, Dropped, RecordError, Transform
 from state.facts import Fields, united
 
 

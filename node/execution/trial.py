@@ -9,14 +9,14 @@ from typing import Any
 
 import msgspec
 
+from collect_node.plugin import CollectContext, Permanent, Range, Record, ShardPlan, Since
+from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey
 from node.execution.dead_letters import DeadLetters
 from node.execution.plugins import JobPlugins
 from node.execution.secrets import clean, scrub_record
 from node.execution.transforms import ShardTransforms
-from node.schema import TaskSpec
 from node.spec.effective import lower_bound
-from plugins.api import CollectContext, Permanent, Range, Record, ShardPlan, Since
 
 WITHIN = 15.0
 """Seconds that the source gets on a node. The answer must come before a client gives up."""
@@ -125,7 +125,7 @@ async def _read(
 
 def _types(records: Sequence[dict[str, Any]], known: dict[str, str]) -> dict[str, str]:
     """Field -> type. A text field also names the type that all its values fit."""
-    from plugins.files.casts import kind_of
+    from plugins.files.reading.casts import kind_of
 
     types = {}
     for name in dict.fromkeys(name for record in records for name in record):

@@ -24,12 +24,12 @@ import uvloop
 from node.core.protocol.jobs import Job, JobKey, Report
 from node.execution.bundle import BundleProgress, BundleRun
 from node.execution.bundle_queue import BundleQueue
-from node.execution.isolation import Sandboxes
 from node.execution.job import JobRun, refusal
 from node.execution.loop import StopReason, Turn
 from node.execution.plugin_context import Tally
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.roots import FolderRoots
+from node.execution.sandbox import Sandboxes
 from node.execution.secrets import Secrets, clean
 from node.execution.worker_protocol import (
     Frames,

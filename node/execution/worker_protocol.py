@@ -14,13 +14,14 @@ from typing import Any
 
 import msgspec
 
+from collect_node.plugin import Program
+from collect_node.schema.cluster import Lock
+from collect_node.schema.tasks import Problem
 from node.core.protocol.jobs import Bundle, Job, JobKey, Report
 from node.execution.bundle import BundleProgress
 from node.execution.plugin_context import Ask
 from node.execution.plugins import Cadence
 from node.problems import Refused, refuse
-from node.schema import Lock, Problem
-from plugins.api import Program
 
 _LENGTH = struct.Struct(">I")
 

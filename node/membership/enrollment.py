@@ -13,11 +13,11 @@ from typing import Protocol
 
 from gossip.identity import NodeId
 from node.membership.roster_sync import Spread
-from node.security.commons import Commons, R
 from node.security.join_tokens import JoinTokenRecord, JoinTokens, OneTimeToken
 from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey
 from node.security.roster import Entry, Roster
+from node.security.shared_records import Commons, R
 
 
 class Save(Protocol):

@@ -5,7 +5,7 @@ all live members, offers regularly to one of them, questions when a key is missi
 
 Offers repair what news missed. An offer has a digest of each bucket of the roster. For each bucket that differs,
 the receiver answers with all its entries there, and gets back the entries that it lacks. An offer also has digests
-of the cluster key and of each kind of record in the commons (`node.security.commons`).
+of the cluster key and of each kind of record in the commons (`node.security.shared_records`).
 
 Buckets keep messages small. 4096 entries of 150 bytes in 16 buckets are 38 kB a bucket; the control plane allows 64
 KiB. A larger bucket is sent in pieces, as news. The other side's own offers then bring the entries missing here.
@@ -29,10 +29,10 @@ import msgspec
 from structlog import get_logger
 
 from gossip.identity import Boot, NodeId
-from node.security.commons import Commons, R
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
 from node.security.roster import BUCKETS, BadRoster, Entry, Roster, bucket
+from node.security.shared_records import Commons, R
 from state.portions import in_portions
 
 PIECE = 48 * 1024

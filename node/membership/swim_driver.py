@@ -42,11 +42,11 @@ from node.membership.join_client import Introductions, JoinAnswer
 from node.membership.join_server import JoinHooks, JoinRecords, JoinServer
 from node.membership.roster_sync import Spread
 from node.membership.timer import Alarm
-from node.security.commons import Commons
 from node.security.join_tokens import JOIN_TOKENS_FILE, JoinTokenRecord, JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, NodeKeys
 from node.security.roster import BadRoster, Entry, Roster
+from node.security.shared_records import Commons
 from node.transport.base import SyncContext
 from node.transport.plane import Plane
 from state.storage.durable import replace_file

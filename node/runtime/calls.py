@@ -13,12 +13,12 @@ from typing import Any, TypeVar
 import msgspec
 from structlog import get_logger
 
+from collect_node.schema.tasks import Problem
 from gossip.identity import NodeId
 from gossip.member import State
 from node.core.machine import Core
 from node.core.protocol.messages import Answer, Call
 from node.problems import Refused, refuse
-from node.schema import Problem
 from sharding.slots import region_of, slot_in
 
 log = get_logger(__name__)

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from structlog import get_logger
 
+from collect_node.schema.cluster import NODE_ROLES
 from gossip.effects import Conflict
 from gossip.identity import Boot
 from gossip.member import LIVE, Meta
@@ -32,7 +33,6 @@ from node.execution.secrets import Secrets
 from node.files import FORMAT, DataDirectory
 from node.problems import refuse
 from node.runtime.driver import CoreDriver
-from node.schema import NODE_ROLES
 from node.security.keys import BadKey, raise_boot
 from node.spec.model import SpecContext
 from plugins.registry import Registry

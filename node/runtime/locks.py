@@ -3,13 +3,14 @@
 import asyncio
 from typing import Any
 
+from collect_node.schema.cluster import Lock
+from collect_node.schema.tasks import ProblemItem
 from node.clock import boottime, wall_ms
 from node.core.machine import Core
 from node.core.protocol.leases import LOCKS, LeaseToken
 from node.core.quorum.request import Result
 from node.problems import Refused, refuse
 from node.runtime.driver import CoreDriver
-from node.schema import Lock, ProblemItem
 from sharding.slots import named_digest, slot_of
 
 FREE: LeaseToken = (0, "", 0)

@@ -6,10 +6,11 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from collect_node.schema.access import TenantPolicy
+from collect_node.schema.tasks import ProblemItem
 from node.clock import boottime
 from node.core.task_view import instant
 from node.problems import Refused, problem
-from node.schema import ProblemItem, TenantPolicy
 
 DAY = 86_400
 BURST = 1.0

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import msgspec
 
-from node.security.commons import Commons
 from node.security.keys import to_base32
 from node.security.roster import BadRoster
+from node.security.shared_records import Commons
 
 PREFIX = "collect_"
 SECRET_LENGTH = 20

@@ -31,9 +31,9 @@ from zmq.utils import z85
 
 from gossip.identity import NodeId
 from node.address import BadAddress, split
-from node.security.commons import Commons
 from node.security.keys import ClusterKey, from_base32, to_base32, unpack_cluster_key
 from node.security.roster import BadRoster
+from node.security.shared_records import Commons
 
 PREFIX = "cm1-"
 CLUSTER_KEY = 0

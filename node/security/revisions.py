@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from node.security.commons import Commons
 from node.security.roster import BadRoster
+from node.security.shared_records import Commons
 
 HISTORY = 100
 MAX_BYTES = 40 * 1024

@@ -10,17 +10,17 @@ from node.services.cluster.service import Cluster
 from node.services.doctor.service import Doctor
 from node.services.enrollment.service import EnrollmentService
 from node.services.events.service import Events
-from node.services.history.service import HistoryService
 from node.services.locks.service import LockService
 from node.services.metrics.service import Metrics
+from node.services.mirrors.service import Stores
 from node.services.page.service import Page
 from node.services.resources.service import Resources
 from node.services.retention.service import Retention
 from node.services.secrets.service import SecretService
 from node.services.settings.service import SettingService
-from node.services.stores.service import Stores
 from node.services.tasks.service import Tasks
 from node.services.tenants.service import TenantService
+from node.services.throughput.service import HistoryService
 from node.services.verify.service import Verify
 from node.services.warming.service import Warming
 

@@ -15,5 +15,5 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     schedule     computes the next run of a schedule
     units        parses durations, sizes and rates
 
-May import `plugins`, `state`, `node.schema` and `node.problems`.
+May import `plugins`, `state`, `collect_node.schema` and `node.problems`.
 """

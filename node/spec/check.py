@@ -13,21 +13,23 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
+from collect_node.plugin.options import Usage, find_ignored
+from collect_node.plugin.tree import fixed, is_pattern, matches
+from collect_node.schema.access import TenantPolicy
+from collect_node.schema.spec import NAME, TASK_NAME, NewTask, PlacementSpec, TaskSpec
+from collect_node.schema.tasks import ProblemItem
 from node.problems import MOST
-from node.schema import NAME, TASK_NAME, NewTask, PlacementSpec, ProblemItem, TaskSpec, TenantPolicy
 from node.spec.fields import Step, check_fields, step
-from node.spec.isolation import DEFAULT, context_for
 from node.spec.model import SpecContext
 from node.spec.plugins import PluginChecker, describe_usage, split_path
 from node.spec.problems import InvalidSpec, Problems, escape, kind, shown
 from node.spec.rules import check_rules, require_section
 from node.spec.shape import Shape
 from node.spec.sinks import split_sinks
+from node.spec.tenant_grants import DEFAULT, context_for
 from node.spec.units import with_numbers
-from plugins.files.sink import SUFFIXES
-from plugins.options import Usage, find_ignored
+from plugins.files.writing.sink import SUFFIXES
 from plugins.registry import Registry
-from plugins.tree import fixed, is_pattern, matches
 
 S = TypeVar("S", bound=msgspec.Struct)
 NOTHING: Mapping[str, Any] = MappingProxyType({})

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-from node.schema import TaskSpec
+from collect_node.schema.spec import TaskSpec
 
 _NAME = re.compile(
     r"(.*[-_])?(authorization|cookie|api[-_]?key|token|secret|password|passwd|pwd|signature)|key|sig",

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from node.schema import PluginTable, TaskSpec
+from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.plugins import split_path
 from node.spec.problems import shown
 

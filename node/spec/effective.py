@@ -5,8 +5,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from node.schema import Errors, Expect, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
-from plugins import ordering
+from collect_node.plugin import ordering
+from collect_node.schema.spec import Errors, Expect, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
 from state.coverage import Interval, gaps
 from state.facts import Fact, Part, Wish
 from state.merge import Desired

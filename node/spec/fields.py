@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from node.schema import PluginTable
+from collect_node.plugin.options import decode
+from collect_node.schema.spec import PluginTable
 from node.spec.problems import Problems, shown
-from plugins.options import decode
 
 Origin = Callable[[Any, str], str]
 
@@ -14,7 +14,7 @@ NEEDED = ("key", "partition", "columns")
 
 
 class Step(NamedTuple):
-    """A transform. `origin`: see `plugins.api`; None if it does not say what becomes of the fields."""
+    """A transform. `origin`: see `collect_node.plugin`; None if it does not say what becomes of the fields."""
 
     options: Any
     origin: Origin | None

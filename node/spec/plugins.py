@@ -12,13 +12,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from node.schema import PluginTable, TaskSpec
-from node.spec.effective import program_of
-from node.spec.isolation import grant_remedy, own_folder, owns_secret
-from node.spec.model import SpecContext
-from node.spec.problems import MASK, Problems, kind, shown
-from plugins.hosts import REMEDY, list_addresses, list_recipients, refusal
-from plugins.options import (
+from collect_node.plugin.hosts import REMEDY, list_addresses, list_recipients, refusal
+from collect_node.plugin.options import (
     InvalidOption,
     OptionErrors,
     OptionProblem,
@@ -28,8 +23,13 @@ from plugins.options import (
     find_ignored,
     secrets,
 )
+from collect_node.plugin.tree import of_a_node
+from collect_node.schema.spec import PluginTable, TaskSpec
+from node.spec.effective import program_of
+from node.spec.model import SpecContext
+from node.spec.problems import MASK, Problems, kind, shown
+from node.spec.tenant_grants import grant_remedy, own_folder, owns_secret
 from plugins.registry import Registry, UnknownPlugin, modes_of
-from plugins.tree import of_a_node
 
 DEFAULT_ROOT = "default"
 LOOKED_AT = 100

@@ -8,8 +8,8 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
+from collect_node.schema.tasks import ProblemItem
 from node.problems import MOST
-from node.schema import ProblemItem
 
 MASK = "***"
 SHOWN = 200

@@ -8,11 +8,11 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from node.schema import TaskSpec
+from collect_node.plugin import ordering
+from collect_node.schema.spec import TaskSpec
 from node.spec.model import SpecContext
 from node.spec.problems import Problems
 from node.spec.schedule import EVERY, MAX_INTERVAL, check_schedule, zone
-from plugins import ordering
 
 T = TypeVar("T")
 _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(TaskSpec)}

@@ -15,7 +15,8 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from node.schema import Band, TaskSpec
+from collect_node.schema.spec import TaskSpec
+from collect_node.schema.tasks import Band
 from node.spec.units import duration
 
 SCHEDULE_FORM = 'five-field cron such as "*/5 * * * *", or "every 5m"'

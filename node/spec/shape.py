@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from node.schema import PluginTable
-from plugins.options import converter
+from collect_node.plugin.options import converter
+from collect_node.schema.spec import PluginTable
 
 _sections = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _table = msgspec.json.Decoder(PluginTable).decode

@@ -6,7 +6,7 @@ each reads the source separately. A task with a list of sinks reads it once, but
 
 from typing import Any
 
-from node.schema import MOST_SINKS
+from collect_node.schema.spec import MOST_SINKS
 from node.spec.problems import Problems, escape
 
 

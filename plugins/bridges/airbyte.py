@@ -6,10 +6,10 @@ are left out, or the next run would treat them as finished.
 
 from typing import Annotated, Any
 
-from plugins.api import Permanent, Record, Rejected, Retryable, Stream
+from collect_node.plugin import Permanent, Record, Rejected, Retryable, Stream
+from collect_node.plugin.options import InvalidOption, about
 from plugins.bridges.process import Call, Process
 from plugins.bridges.source import CatalogOptions, CatalogSource, Row, State, kinds, read, stray
-from plugins.options import InvalidOption, about
 
 
 class AirbyteOptions(CatalogOptions, kw_only=True):

@@ -2,12 +2,12 @@
 
 from typing import Annotated, Any
 
-from plugins.api import Batch, Permanent, Record, Rejected
+from collect_node.plugin import Batch, Permanent, Record, Rejected
+from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.options import about
 from plugins.bridges.process import Call, Process, ProgramOptions
 from plugins.bridges.sink import ProgramSink, ProgramSinkOptions
 from plugins.bridges.source import ProgramSource, Row, State
-from plugins.digits import to_json
-from plugins.options import about
 
 CONFIG = {"COLLECT_CONFIG_FILE": "config.json"}
 LARGEST_CURSOR = 127 << 10

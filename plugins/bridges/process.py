@@ -17,9 +17,9 @@ from typing import IO, Annotated, Any, Self
 
 import msgspec
 
-from plugins.api import CollectError, Permanent, PluginContext, Program, Retryable
-from plugins.digits import to_json
-from plugins.options import AnySecret, about
+from collect_node.plugin import CollectError, Permanent, PluginContext, Program, Retryable
+from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.options import AnySecret, about
 
 CHUNK = 1 << 20
 """Bytes per read. The program blocks once twice this amount is unread."""

@@ -7,11 +7,11 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from plugins.api import Batch, Permanent, PluginContext, Record, RecordError, Rejected, Stream
+from collect_node.plugin import Batch, Permanent, PluginContext, Record, RecordError, Rejected, Stream
+from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 from plugins.bridges.process import Call, Process
 from plugins.bridges.sink import ProgramSink, ProgramSinkOptions
 from plugins.bridges.source import CatalogOptions, CatalogSource, Row, State, kinds, read, stray
-from plugins.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 
 _CONFIG = ("--config", "config.json")
 _OF_VALUE = {

@@ -14,10 +14,10 @@ import uuid
 from collections.abc import Iterable
 from typing import IO, Annotated, Any
 
-from plugins.api import Effect, PluginContext, Position, RunSummary, SinkContext
+from collect_node.plugin import Effect, PluginContext, Position, RunSummary, SinkContext
+from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.options import InvalidOption, about
 from plugins.bridges.process import Call, Process, ProgramOptions
-from plugins.digits import to_json
-from plugins.options import InvalidOption, about
 
 PART = b"{part}"
 

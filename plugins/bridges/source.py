@@ -16,8 +16,7 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
-from plugins import messages
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
@@ -29,10 +28,11 @@ from plugins.api import (
     ShardPlan,
     Stream,
 )
+from collect_node.plugin.exact_json import from_json, to_json
+from collect_node.plugin.options import about
+from plugins import messages
 from plugins.bridges.process import Call, Process, ProgramOptions
-from plugins.digits import from_json, to_json
 from plugins.http.body import decode
-from plugins.options import about
 
 LARGEST_STATE = 256 << 10
 """Bytes. A state is part of a fact, and no fact may be larger than 1 MiB."""

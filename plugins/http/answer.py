@@ -17,11 +17,10 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from plugins import ordering
-from plugins.api import CollectError, Permanent, Retryable
+from collect_node.plugin import CollectError, Permanent, Retryable, ordering
+from collect_node.plugin.options import InvalidOption, about
 from plugins.http.fetch import Answer
 from plugins.http.selector import Selector, is_true
-from plugins.options import InvalidOption, about
 
 LONGEST_WAIT = 86_400.0
 """Seconds. A longer wait is shortened to one day, and after a day without progress a limit fails the run."""

@@ -18,7 +18,7 @@ from xml.etree import ElementTree as ET
 
 import msgspec
 
-from plugins.digits import are_many, exact
+from collect_node.plugin.exact_json import are_many, exact
 
 Format = Literal["auto", "json", "jsonl", "csv", "xml"]
 

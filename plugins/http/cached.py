@@ -7,8 +7,8 @@ import msgspec
 from multidict import CIMultiDict
 from yarl import URL
 
-from plugins.api import PluginContext
-from plugins.digits import to_json
+from collect_node.plugin import PluginContext
+from collect_node.plugin.exact_json import to_json
 from plugins.http.fetch import Answer, Request, links
 
 VALIDATORS_KEPT = 45 * 86_400.0

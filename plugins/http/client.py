@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from yarl import URL
 
-from plugins.api import Permanent, PluginContext
+from collect_node.plugin import Permanent, PluginContext
 from plugins.http import cached
 from plugins.http.echo import EchoFilter
 from plugins.http.fetch import Answer, Request, fetch, limit_size

@@ -14,9 +14,9 @@ from urllib.parse import urlencode
 import msgspec
 from yarl import URL
 
-from plugins.api import CollectError, Permanent, PluginContext, Retryable, SecretHosts
-from plugins.digits import text_of
-from plugins.hosts import is_allowed, normalize_host
+from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable, SecretHosts
+from collect_node.plugin.exact_json import text_of
+from collect_node.plugin.hosts import is_allowed, normalize_host
 from plugins.http.body import Format, Unreadable, detect, read, unpack
 from plugins.http.session import MAX_REDIRECTS
 from plugins.masking import mask_text

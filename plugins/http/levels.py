@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any, NamedTuple
 
-from plugins.api import CollectError, Dropped, Permanent
+from collect_node.plugin import CollectError, Dropped, Permanent
 from plugins.http.endpoint import Page, Pages
 from plugins.http.paging import State
 from plugins.http.selector import Selector

@@ -7,12 +7,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from yarl import URL
 
-from plugins.formats import check_layouts
-from plugins.http.answer import Rule, check_path
-from plugins.http.body import Format
-from plugins.http.sign_in import Auth
-from plugins.http.template import PAGING, find_unknown_formats, misspelt, places
-from plugins.options import (
+from collect_node.plugin.options import (
     AnySecret,
     InvalidOption,
     MaybeSecret,
@@ -23,6 +18,11 @@ from plugins.options import (
     check_hosts,
     report_ignored,
 )
+from plugins.formats import check_layouts
+from plugins.http.answer import Rule, check_path
+from plugins.http.body import Format
+from plugins.http.sign_in import Auth
+from plugins.http.template import PAGING, find_unknown_formats, misspelt, places
 
 LARGEST = 1 << 30
 """Bytes of a response. It is held in memory as a whole."""

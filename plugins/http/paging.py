@@ -26,7 +26,7 @@ from typing import Any
 import msgspec
 from yarl import URL
 
-from plugins.api import Permanent
+from collect_node.plugin import Permanent
 from plugins.http.fetch import Answer
 from plugins.http.options import Endpoint
 from plugins.http.selector import Selector, is_true

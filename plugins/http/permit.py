@@ -4,7 +4,7 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from plugins.api import Permit, PluginContext, Retryable
+from collect_node.plugin import Permit, PluginContext, Retryable
 
 OVERLOADED = frozenset({408, 429, 502, 503, 504})
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from plugins.api import Permanent, Record, Rejected
+from collect_node.plugin import Permanent, Record, Rejected
 from plugins.http.answer import LIMITED, refusal
 from plugins.http.fetch import Answer
 from plugins.http.selector import Selector

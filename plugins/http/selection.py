@@ -12,9 +12,9 @@ the next run, which is only safe if their times have a zone and can be compared 
 import re
 from collections.abc import Mapping
 
-from plugins import ordering, selection
-from plugins.api import Batch, CollectContext, Dropped, Record
-from plugins.ordering import values_of
+from collect_node.plugin import Batch, CollectContext, Dropped, Record, ordering
+from collect_node.plugin.ordering import values_of
+from plugins import selection
 
 _ABSOLUTE = re.compile(r".*:\d\d(\.\d+)? ?(Z|GMT|UTC|[+-]\d\d(:?\d\d)?)|[\d.]{10,}", re.IGNORECASE)
 """A time with a zone, or a count since 1970."""

@@ -12,11 +12,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from yarl import URL
 
-from plugins.api import Cache, Permanent, PluginContext
-from plugins.http.answer import check_path, judge
-from plugins.http.fetch import Answer, Request
-from plugins.http.selector import Selector
-from plugins.options import (
+from collect_node.plugin import Cache, Permanent, PluginContext
+from collect_node.plugin.options import (
     AnySecret,
     InvalidOption,
     MaybeSecret,
@@ -28,6 +25,9 @@ from plugins.options import (
     check_hosts,
     report_ignored,
 )
+from plugins.http.answer import check_path, judge
+from plugins.http.fetch import Answer, Request
+from plugins.http.selector import Selector
 
 Send = Callable[[Request], Awaitable[Answer]]
 

@@ -16,7 +16,7 @@ from typing import Annotated, Any
 import msgspec
 from yarl import URL
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     Effect,
     Permanent,
@@ -27,15 +27,8 @@ from plugins.api import (
     RunSummary,
     SinkContext,
 )
-from plugins.digits import to_json
-from plugins.http.answer import judge
-from plugins.http.client import Client
-from plugins.http.fetch import Request
-from plugins.http.options import check_url, find_ignored_formats, report_placeholder
-from plugins.http.selector import Selector
-from plugins.http.sign_in import Auth
-from plugins.http.template import misspelt, place, places
-from plugins.options import (
+from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.options import (
     AnySecret,
     InvalidOption,
     MaybeSecret,
@@ -45,6 +38,13 @@ from plugins.options import (
     about,
     check_headers,
 )
+from plugins.http.answer import judge
+from plugins.http.client import Client
+from plugins.http.fetch import Request
+from plugins.http.options import check_url, find_ignored_formats, report_placeholder
+from plugins.http.selector import Selector
+from plugins.http.sign_in import Auth
+from plugins.http.template import misspelt, place, places
 
 INVALID = frozenset({400, 422})
 """Statuses that refuse a record. If a request has several records, the refused one is unknown."""

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from yarl import URL
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
@@ -27,8 +27,9 @@ from plugins.api import (
     ShardPlan,
     Stream,
 )
-from plugins.digits import text_of
-from plugins.hosts import addresses
+from collect_node.plugin.exact_json import text_of
+from collect_node.plugin.hosts import addresses
+from collect_node.plugin.ordering import NUMBER, parse, plain, steps
 from plugins.http.client import Client
 from plugins.http.endpoint import Pages
 from plugins.http.levels import Levels
@@ -36,7 +37,6 @@ from plugins.http.options import HttpOptions, origin
 from plugins.http.paging import State
 from plugins.http.selection import Selection
 from plugins.http.template import Values, place, places
-from plugins.ordering import NUMBER, parse, plain, steps
 from plugins.selection import range_slices
 
 DONE: State = {"done": True}
@@ -51,7 +51,7 @@ class Window(NamedTuple):
     after: State
 
 
-class HttpCollector:
+class HttpSource:
     """Records of a REST API, page by page."""
 
     Options = HttpOptions

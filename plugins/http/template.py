@@ -14,11 +14,10 @@ from datetime import timedelta
 from typing import Any
 from urllib.parse import quote
 
-from plugins import ordering
-from plugins.api import Permanent
-from plugins.digits import text_of
+from collect_node.plugin import Permanent, ordering
+from collect_node.plugin.exact_json import text_of
+from collect_node.plugin.options import nearest
 from plugins.formats import EPOCHS, layout
-from plugins.options import nearest
 
 NAMES = ("cursor", "now", "offset", "page", "parent", "record", "records", "since", "token", "until")
 PAGING = ("page", "offset", "cursor")

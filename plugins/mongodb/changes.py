@@ -17,12 +17,12 @@ from bson.codec_options import CodecOptions
 from bson.min_key import MinKey
 from bson.raw_bson import RawBSONDocument
 
-from plugins.api import Batch, CollectContext, CollectRequest, Permanent, Record, Rejected, ShardPlan
+from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, Record, Rejected, ShardPlan
+from collect_node.plugin.options import Idle, about
 from plugins.mongodb.connection import MongoOptions, explained
 from plugins.mongodb.queries import after
-from plugins.mongodb.source import MongoCollector, highest, pages
+from plugins.mongodb.source import MongoSource, highest, pages
 from plugins.mongodb.values import as_position, from_position, hidden_types, records
-from plugins.options import Idle, about
 
 if TYPE_CHECKING:
     from plugins.mongodb.connection import Collection
@@ -56,7 +56,7 @@ class _Part(NamedTuple):
     fields: Mapping[str, str] = {}
 
 
-class MongoChanges(MongoCollector):
+class MongoChanges(MongoSource):
     """Changes of a MongoDB collection. Each record is a document as it is after the change."""
 
     modes = frozenset({"incremental"})

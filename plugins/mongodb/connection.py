@@ -8,9 +8,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from plugins.api import CollectError, Network, Permanent, Retryable
+from collect_node.plugin import CollectError, Network, Permanent, Retryable
+from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url, nearest
 from plugins.net import certificate_error
-from plugins.options import InvalidOption, Secret, about, check_driver_url, nearest
 
 if TYPE_CHECKING:
     from pymongo import AsyncMongoClient

@@ -1,6 +1,7 @@
 """Fixes the upper bound of an incremental run, and chooses the documents that belong to the run.
 
-The bound is the highest value of the cursor field at planning time, in the order of `plugins.ordering`. BSON orders
+The bound is the highest value of the cursor field at planning time, in the order of `collect_node.plugin.ordering`.
+BSON orders
 values differently: by type first, and text without regard to what it means. Documents above the bound were written
 during the run, and the next run collects them. `plugins.boundary` explains what happens to those at the bound.
 """
@@ -11,8 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from plugins import ordering
-from plugins.api import Batch, Record, Rejected, Since
+from collect_node.plugin import Batch, Record, Rejected, Since, ordering
 from plugins.boundary import BoundaryRows, Group, KeyList, equal_to
 from plugins.mongodb.queries import Filter, near
 from plugins.mongodb.values import records

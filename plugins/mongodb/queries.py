@@ -11,7 +11,7 @@ from typing import Any
 from bson.decimal128 import Decimal128
 from bson.objectid import ObjectId
 
-from plugins import ordering
+from collect_node.plugin import ordering
 
 Filter = dict[str, Any]
 
@@ -38,7 +38,7 @@ def at_most(field: str, value: Any) -> Filter:
 
 
 def near(field: str, low: Any, high: Any = None) -> Filter:
-    """At least the documents whose field has a value in `[low, high)`, as `plugins.ordering` compares.
+    """At least the documents whose field has a value in `[low, high)`, as `collect_node.plugin.ordering` compares.
 
     A value may differ in type from its bounds: an instant may be a date or text. So the result may contain more, and
     the caller has to look at each document.

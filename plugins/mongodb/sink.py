@@ -19,7 +19,7 @@ import msgspec
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     Effect,
     PluginContext,
@@ -31,12 +31,12 @@ from plugins.api import (
     SinkContext,
     SinkHistory,
 )
-from plugins.erasure import Erasure
+from collect_node.plugin.erasure import Erasure
+from collect_node.plugin.options import about
 from plugins.mongodb import verify
 from plugins.mongodb.connection import Mongo, MongoOptions, explained
 from plugins.mongodb.staging import POSITIONS, Staging, publish
 from plugins.mongodb.values import ENCODING, Kind, typed
-from plugins.options import about
 from plugins.steps import Step, Steps
 
 if TYPE_CHECKING:

@@ -19,8 +19,7 @@ import msgspec
 from bson import json_util
 from bson.min_key import MinKey
 
-from plugins import ordering
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
@@ -29,7 +28,9 @@ from plugins.api import (
     ShardPlan,
     Since,
     Stream,
+    ordering,
 )
+from collect_node.plugin.options import about
 from plugins.boundary import Note, find_future_limit, plan_boundary
 from plugins.mongodb.connection import Mongo, MongoOptions, explained
 from plugins.mongodb.incremental import Window, WindowFilter, find_bound, find_boundary_documents
@@ -43,7 +44,6 @@ from plugins.mongodb.values import (
     size_at,
     typed_document,
 )
-from plugins.options import about
 from plugins.selection import check_field, range_slices, selection_of
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ class MongoSourceOptions(MongoOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
-class MongoCollector:
+class MongoSource:
     """Documents of a MongoDB collection."""
 
     modes = frozenset({"full", "incremental", "range"})

@@ -22,7 +22,7 @@ import bson
 from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
-from plugins.api import Permanent, Retryable, RunSummary, SinkContext
+from collect_node.plugin import Permanent, Retryable, RunSummary, SinkContext
 from plugins.mongodb.connection import INTERNAL
 
 if TYPE_CHECKING:

@@ -37,8 +37,7 @@ from bson.objectid import ObjectId
 from bson.regex import Regex
 from bson.timestamp import Timestamp
 
-from plugins import ordering
-from plugins.api import Permanent, Record, Rejected
+from collect_node.plugin import Permanent, Record, Rejected, ordering
 
 _EXTENDED = json_util.RELAXED_JSON_OPTIONS
 

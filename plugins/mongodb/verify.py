@@ -1,4 +1,4 @@
-"""Reports what the database still has of a task's runs; see `plugins.api.VerifiableSink`.
+"""Reports what the database still has of a task's runs; see `collect_node.plugin.VerifiableSink`.
 
 `_collect_tasks` has one document for each task and collection: the task's identity, its last upsert run, and how many
 documents the collection must at least have. That number reveals a collection that was dropped, emptied or restored
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from plugins.api import MAX_VERIFIED_ROWS, Position, RunSummary, SinkContext, SinkHistory
+from collect_node.plugin import MAX_VERIFIED_ROWS, Position, RunSummary, SinkContext, SinkHistory
 from plugins.mongodb.connection import INTERNAL
 from plugins.mongodb.staging import POSITIONS, PUBLISHED, RUNS, staging_collection
 

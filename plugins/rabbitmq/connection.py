@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import msgspec
 
-from plugins.api import CollectError, Network, Permanent, Retryable
+from collect_node.plugin import CollectError, Network, Permanent, Retryable
+from collect_node.plugin.options import Secret, about, check_driver_url, needs
 from plugins.net import address_of, certificate_error, enable_keepalive
-from plugins.options import Secret, about, check_driver_url, needs
 
 if TYPE_CHECKING:
     from aiormq.abc import AbstractChannel, AbstractConnection

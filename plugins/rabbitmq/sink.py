@@ -11,9 +11,18 @@ from typing import Annotated
 
 import msgspec
 
-from plugins.api import Batch, Effect, PluginContext, Position, Record, RecordError, RunSummary, SinkContext
-from plugins.digits import to_json
-from plugins.options import about
+from collect_node.plugin import (
+    Batch,
+    Effect,
+    PluginContext,
+    Position,
+    Record,
+    RecordError,
+    RunSummary,
+    SinkContext,
+)
+from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.options import about
 from plugins.rabbitmq.connection import PATIENCE, Rabbit, RabbitOptions, explained
 
 AT_ONCE = 500

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
@@ -25,8 +25,8 @@ from plugins.api import (
     ShardPlan,
     Stream,
 )
+from collect_node.plugin.options import Idle, about
 from plugins.messages import Format, read
-from plugins.options import Idle, about
 from plugins.rabbitmq.connection import PATIENCE, Rabbit, RabbitOptions, explained
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class RabbitSourceOptions(RabbitOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
-class RabbitCollector:
+class RabbitSource:
     """Messages of a RabbitMQ queue. Acknowledges them after all sinks have stored them."""
 
     modes = frozenset({"incremental"})

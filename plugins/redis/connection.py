@@ -8,9 +8,17 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from plugins.api import CollectError, CollectRequest, Permanent, PluginContext, Retryable, ShardPlan, Stream
+from collect_node.plugin import (
+    CollectError,
+    CollectRequest,
+    Permanent,
+    PluginContext,
+    Retryable,
+    ShardPlan,
+    Stream,
+)
+from collect_node.plugin.options import Secret, about, check_driver_url
 from plugins.net import address_of, certificate_error
-from plugins.options import Secret, about, check_driver_url
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -101,7 +109,7 @@ class Cancellation:
             raise asyncio.CancelledError
 
 
-class RedisSource:
+class RedisBaseSource:
     """The base class of all Redis sources. Each reads one shard."""
 
     sharded = False

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     Dropped,
@@ -18,9 +18,9 @@ from plugins.api import (
     Rejected,
     Stream,
 )
+from collect_node.plugin.options import about
 from plugins.messages import read
-from plugins.options import about
-from plugins.redis.connection import RedisOptions, RedisSource, explained
+from plugins.redis.connection import RedisBaseSource, RedisOptions, explained
 from plugins.redis.values import text, texts
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class RedisKeysOptions(RedisOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
-class RedisCollector(RedisSource):
+class RedisSource(RedisBaseSource):
     """Redis keys and their values: hashes, strings, lists and sets."""
 
     effect = Effect.AT_LEAST_ONCE

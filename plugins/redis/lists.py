@@ -12,7 +12,7 @@ import uuid
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     PluginContext,
@@ -20,9 +20,9 @@ from plugins.api import (
     Rejected,
     Stream,
 )
+from collect_node.plugin.options import Idle, about
 from plugins.messages import Format, read
-from plugins.options import Idle, about
-from plugins.redis.connection import Cancellation, RedisOptions, RedisSource, explained
+from plugins.redis.connection import Cancellation, RedisBaseSource, RedisOptions, explained
 from plugins.redis.values import text
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class RedisListOptions(RedisOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
-class RedisList(RedisSource):
+class RedisList(RedisBaseSource):
     """Elements of a Redis list. Removes them after all sinks have stored them."""
 
     modes = frozenset({"incremental"})

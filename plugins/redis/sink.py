@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     Effect,
     Permanent,
@@ -27,9 +27,9 @@ from plugins.api import (
     SinkContext,
     SinkHistory,
 )
-from plugins.digits import to_json
-from plugins.erasure import Erasure
-from plugins.options import InvalidOption, OptionProblem, Usage, about, report_ignored
+from collect_node.plugin.erasure import Erasure
+from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 from plugins.redis.connection import Connection, RedisOptions, explained
 from plugins.redis.values import packed, text, texts
 from plugins.steps import Step, Steps

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import msgspec
 
-from plugins.api import Batch, CollectContext, Dropped, Stream
-from plugins.options import Idle, about
-from plugins.redis.connection import Cancellation, RedisOptions, RedisSource, explained
+from collect_node.plugin import Batch, CollectContext, Dropped, Stream
+from collect_node.plugin.options import Idle, about
+from plugins.redis.connection import Cancellation, RedisBaseSource, RedisOptions, explained
 from plugins.redis.values import text, texts
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class _Place(NamedTuple):
     number: int
 
 
-class RedisStream(RedisSource):
+class RedisStream(RedisBaseSource):
     """Entries of a Redis stream."""
 
     modes = frozenset({"incremental"})

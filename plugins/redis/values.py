@@ -3,8 +3,8 @@
 import base64
 from typing import Any
 
-from plugins.api import Record
-from plugins.digits import to_json
+from collect_node.plugin import Record
+from collect_node.plugin.exact_json import to_json
 
 
 def text(value: bytes) -> str:

@@ -26,5 +26,5 @@ which `transfer` moves into the user's tables. `ownership` knows which tables an
 The sink keeps its positions in the same database as the user's tables. So a commit is one transaction, and each record
 is stored exactly once.
 
-May import the modules directly below `plugins`, and `plugins.files.source` for ranges.
+May import the modules directly below `plugins`, and `plugins.files.reading.source` for ranges.
 """

@@ -15,7 +15,7 @@ from asyncmy.replication.binlogstream import BinLogStream
 from asyncmy.replication.events import HeartbeatLogEvent, QueryEvent, RotateEvent, XidEvent
 from asyncmy.replication.row_events import DeleteRowsEvent, UpdateRowsEvent, WriteRowsEvent
 
-from plugins.api import Permanent, Position
+from collect_node.plugin import Permanent, Position
 from plugins.sql.database import Column
 from plugins.sql.mysql import FIXED, Mysql
 from plugins.sql.values import to_base64, trimmed

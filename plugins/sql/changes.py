@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import msgspec
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
@@ -24,7 +24,7 @@ from plugins.api import (
     ShardPlan,
     Stream,
 )
-from plugins.options import Idle, InvalidOption, about
+from collect_node.plugin.options import Idle, InvalidOption, about
 from plugins.sql import relation
 from plugins.sql.connection import HARMLESS, SqlOptions, connected
 from plugins.sql.database import matching

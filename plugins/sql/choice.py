@@ -1,6 +1,7 @@
 """Which rows a range or a cursor selects.
 
-Fields that hold numbers or times are compared by the database, which can use an index. `plugins.ordering` compares
+Fields that hold numbers or times are compared by the database, which can use an index. `collect_node.plugin.ordering`
+compares
 all others row by row: text, and the columns of SQLite, whose values each have a type of their own.
 
 Rows without a place. A row has no place in the order if its field is null, a time in the future, a zero date, or a
@@ -15,8 +16,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from plugins import ordering
-from plugins.api import CollectContext, Dropped, Permanent, Record, Rejected
+from collect_node.plugin import CollectContext, Dropped, Permanent, Record, Rejected, ordering
 from plugins.boundary import equal_to
 from plugins.sql.database import Column, Condition, Database, either
 
@@ -28,7 +28,7 @@ FIRST = "0000"
 
 
 def is_native(column: Column) -> bool:
-    """Whether the database orders the column as `plugins.ordering` does."""
+    """Whether the database orders the column as `collect_node.plugin.ordering` does."""
     return _domain(column) is not None
 
 

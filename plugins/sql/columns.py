@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from itertools import chain
 from typing import Any
 
-from plugins.api import CollectError, Permanent, Record, Retryable
+from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from plugins.sql import kinds
 from plugins.sql.database import KIND, Column, Database, ForeignKey, Table, WriteRules
 from plugins.sql.state import SHARD

@@ -5,11 +5,19 @@ from typing import Annotated
 
 import msgspec
 
-from plugins.api import PluginContext
+from collect_node.plugin import PluginContext
+from collect_node.plugin.options import (
+    InvalidOption,
+    OptionProblem,
+    Secret,
+    Usage,
+    about,
+    needs,
+    report_ignored,
+)
 from plugins.net import address_of
-from plugins.options import InvalidOption, OptionProblem, Secret, Usage, about, needs, report_ignored
 from plugins.sql.database import Database
-from plugins.sql.place import EXAMPLES, Access, OpenPassword, Place, Tls, parse
+from plugins.sql.url import EXAMPLES, Access, OpenPassword, Place, Tls, parse
 
 DRIVERS = {"mysql": "asyncmy", "postgresql": "asyncpg"}
 HARMLESS = frozenset({"password", "timeout", "tls"})

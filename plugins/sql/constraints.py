@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 
 import msgspec
 
-from plugins.api import Permanent
+from collect_node.plugin import Permanent
 from plugins.sql.columns import BATCH, Fitter
 from plugins.sql.database import VALUE, Condition, Database, ForeignKey
 

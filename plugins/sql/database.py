@@ -13,7 +13,7 @@ from typing import Any, ClassVar, NamedTuple, Self
 
 import msgspec
 
-from plugins.api import CollectError, Permanent, Record, Retryable
+from collect_node.plugin import CollectError, Permanent, Record, Retryable
 
 VALUE = "\0"
 """The place of a value in a statement. No database allows this character in a statement."""

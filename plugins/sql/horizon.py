@@ -17,13 +17,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from plugins import ordering
+from collect_node.plugin import ordering
 from plugins.sql.database import Database, OpenTransaction
 
 POLLS = (0.02, 0.03, 0.05, 0.1, 0.3, 0.5)
 """Seconds between the checks whether the open transactions have ended."""
 SECOND, DAY = 10**9, 86_400 * 10**9
-"""In nanoseconds, the unit of instants in `plugins.ordering`."""
+"""In nanoseconds, the unit of instants in `collect_node.plugin.ordering`."""
 
 
 class PendingBound(msgspec.Struct, array_like=True):

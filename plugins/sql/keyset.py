@@ -12,7 +12,7 @@ first columns. None means "no position", so a key that is NULL has the position 
 from collections.abc import Sequence
 from typing import Any
 
-from plugins.api import Position
+from collect_node.plugin import Position
 from plugins.sql.database import Condition, Database, Row, SortKey, both, either
 
 _NOTHING = Condition("1 = 0")

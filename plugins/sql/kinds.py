@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from decimal import Decimal
 from typing import Any
 
-from plugins import ordering
+from collect_node.plugin import ordering
 from plugins.sql.database import Column
 
 INT64 = 2**63 - 1

@@ -22,9 +22,8 @@ from asyncmy.constants import FIELD_TYPE as TYPE
 from asyncmy.constants import FLAG
 from asyncmy.cursors import SSCursor
 
-from plugins import ordering
-from plugins.api import CollectError, Permanent, Retryable
-from plugins.digits import from_json, text_of, to_json
+from collect_node.plugin import CollectError, Permanent, Retryable, ordering
+from collect_node.plugin.exact_json import from_json, text_of, to_json
 from plugins.sql.database import (
     VALUE,
     Column,
@@ -38,8 +37,8 @@ from plugins.sql.database import (
     lock_wait_error,
 )
 from plugins.sql.kinds import INT64
-from plugins.sql.place import Access, shown, tls_context, unreachable
 from plugins.sql.server import MAX_CLEANUP, MAX_STALL, ServerDatabase, detect_dead_peer
+from plugins.sql.url import Access, shown, tls_context, unreachable
 from plugins.sql.values import (
     as_text,
     decimal,

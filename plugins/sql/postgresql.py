@@ -19,8 +19,8 @@ from typing import Any, Self
 import asyncpg
 import msgspec
 
-from plugins.api import CollectError, Permanent, Record, Retryable
-from plugins.digits import from_json, text_of, to_json
+from collect_node.plugin import CollectError, Permanent, Record, Retryable
+from collect_node.plugin.exact_json import from_json, text_of, to_json
 from plugins.sql.database import (
     VALUE,
     Column,
@@ -35,8 +35,8 @@ from plugins.sql.database import (
     lock_wait_error,
     upserting,
 )
-from plugins.sql.place import Access, shown, tls_context, unreachable
 from plugins.sql.server import MAX_CLEANUP, MAX_STALL, ServerDatabase, detect_dead_peer
+from plugins.sql.url import Access, shown, tls_context, unreachable
 from plugins.sql.values import as_text, decimal, finite, from_base64, iso, single, to_base64
 
 APPLICATION = "collect-node"

@@ -7,7 +7,7 @@ table. If that step is missed, the next publish drops them.
 
 from collections.abc import Sequence
 
-from plugins.api import Permanent, Retryable, RunSummary
+from collect_node.plugin import Permanent, Retryable, RunSummary
 from plugins.sql.columns import Fitter
 from plugins.sql.database import Condition, Database, Row
 from plugins.sql.ownership import Claim, Ownership

@@ -5,10 +5,10 @@ from collections.abc import Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from plugins.api import Permanent
-from plugins.options import nearest
+from collect_node.plugin import Permanent
+from collect_node.plugin.options import nearest
 from plugins.sql.database import ALIAS, Column, Database, Index, SortKey
-from plugins.sql.place import AROUND
+from plugins.sql.url import AROUND
 
 
 class Relation(msgspec.Struct, frozen=True, kw_only=True):

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from plugins.api import Permanent, Position, Record, Rejected
+from collect_node.plugin import Permanent, Position, Record, Rejected
 from plugins.sql.database import Column, Condition, Database, Page, Row, SortKey, both
 from plugins.sql.keyset import Keyset
 from plugins.sql.relation import Relation

@@ -14,10 +14,10 @@ import socket
 from collections.abc import AsyncIterator
 from typing import ClassVar
 
-from plugins.api import CollectError, Retryable
+from collect_node.plugin import CollectError, Retryable
 from plugins.net import enable_keepalive
 from plugins.sql.database import Database
-from plugins.sql.place import Access
+from plugins.sql.url import Access
 
 MAX_STALL = 30
 """Seconds. With one more lock wait after it, a takeover is blocked for less than a minute."""

@@ -17,16 +17,16 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from plugins.api import CollectContext, CollectRequest, Permanent, Position, Record, ShardPlan
+from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, Record, ShardPlan
 from plugins.boundary import Boundary, Group, Note, plan_boundary
-from plugins.files.source import MAX_SHARDS
+from plugins.files.reading.source import MAX_SHARDS
 from plugins.selection import range_slices
 from plugins.sql.choice import EARLIEST, INSTANTS, RowFilter, Sifted, compared, is_known, is_native, unplaced
+from plugins.sql.cursor_boundary import find_boundary_rows, narrow_to_group
 from plugins.sql.database import Column, Condition, Database, both, either
 from plugins.sql.keyset import Keyset
 from plugins.sql.relation import Relation
 from plugins.sql.scan import Scan, holds
-from plugins.sql.ties import find_boundary_rows, narrow_to_group
 
 SMALL = 10_000
 """Rows. A table with fewer is one shard, because more would cost time."""

@@ -16,7 +16,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectError,
     Effect,
@@ -30,8 +30,8 @@ from plugins.api import (
     SinkContext,
     SinkHistory,
 )
-from plugins.erasure import Erasure
-from plugins.options import InvalidOption, OptionProblem, Usage, about, report_ignored
+from collect_node.plugin.erasure import Erasure
+from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 from plugins.sql.columns import Fitter
 from plugins.sql.connection import SqlOptions, connected, paths
 from plugins.sql.database import KIND, KINDS, Database

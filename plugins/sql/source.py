@@ -21,8 +21,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from plugins import ordering
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
@@ -32,13 +31,15 @@ from plugins.api import (
     ShardPlan,
     Since,
     Stream,
+    ordering,
 )
+from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 from plugins.boundary import Note, find_future_limit
-from plugins.files.source import BATCH
-from plugins.options import InvalidOption, OptionProblem, Usage, about, report_ignored
+from plugins.files.reading.source import BATCH
 from plugins.sql import relation
 from plugins.sql.choice import INSTANTS, is_native
 from plugins.sql.connection import HARMLESS, SqlOptions, connected, paths
+from plugins.sql.cursor_boundary import find_max_value
 from plugins.sql.database import VALUE, Database
 from plugins.sql.horizon import PendingBound, find_horizon
 from plugins.sql.relation import Relation
@@ -51,7 +52,6 @@ from plugins.sql.shards import (
     plan_shards,
     scan,
 )
-from plugins.sql.ties import find_max_value
 
 PENDING = ""
 """The name of the note that holds a `PendingBound`. The other notes have the names of tables."""
@@ -112,7 +112,7 @@ class SqlSourceOptions(SqlOptions):
         return self.query is None and self.table is None
 
 
-class SqlCollector:
+class SqlSource:
     """Tables, views and queries of MySQL, MariaDB, PostgreSQL and SQLite."""
 
     modes = frozenset({"full", "incremental", "range"})

@@ -16,8 +16,8 @@ from typing import Annotated, Any, Self, TypeVar
 
 import msgspec
 
-from plugins.api import CollectError, Permanent, Record, Retryable
-from plugins.digits import are_many
+from collect_node.plugin import CollectError, Permanent, Record, Retryable
+from collect_node.plugin.exact_json import are_many
 from plugins.sql.database import (
     VALUE,
     Column,

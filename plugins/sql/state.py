@@ -22,8 +22,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from plugins import ordering
-from plugins.api import CollectError, Permanent, Position, SinkContext
+from collect_node.plugin import CollectError, Permanent, Position, SinkContext, ordering
 from plugins.sql.database import VALUE, Database, Row
 
 TARGETS, POSITIONS, TABLES = "_collect_targets", "_collect_positions", "_collect_tables"

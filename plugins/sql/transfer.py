@@ -4,7 +4,7 @@
 import contextlib
 from collections.abc import Mapping, Sequence
 
-from plugins.api import Permanent
+from collect_node.plugin import Permanent
 from plugins.sql.columns import Fitter, by_name
 from plugins.sql.constraints import (
     EVERY_ROW,

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from decimal import Decimal
 from typing import Any
 
-from plugins.digits import EXACT, to_json
+from collect_node.plugin.exact_json import EXACT, to_json
 from plugins.sql.database import Column
 
 EXACT_INTEGER = 18

@@ -1,4 +1,4 @@
-"""Reports what the database still has of a task's runs; see `plugins.api.VerifiableSink`.
+"""Reports what the database still has of a task's runs; see `collect_node.plugin.VerifiableSink`.
 
 A restore or a failover takes the state tables back together with the records, so the state tables reveal it. A table
 that was dropped, truncated or restored alone leaves them as they are. To notice that, each publish records how many
@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 
 import msgspec
 
-from plugins.api import MAX_VERIFIED_ROWS, Position, SinkContext, SinkHistory
+from collect_node.plugin import MAX_VERIFIED_ROWS, Position, SinkContext, SinkHistory
 from plugins.sql.columns import Fitter
 from plugins.sql.database import VALUE, Database
 from plugins.sql.state import COUNTS, HELD, IDENTITIES, POSITIONS, SHARD, SHOWN, TABLES, TARGETS, State

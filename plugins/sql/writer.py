@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from plugins.api import Permanent, Record, RecordError, SinkContext
+from collect_node.plugin import Permanent, Record, RecordError, SinkContext
 from plugins.sql.columns import BATCH, Fitter, Values, by_name, columnar
 from plugins.sql.constraints import StagingCheck, delete_rows, plan_check
 from plugins.sql.database import Column, Database, ForeignKey, Table, matching

@@ -10,8 +10,17 @@ from typing import Annotated
 
 import msgspec
 
-from plugins.api import Batch, Effect, PluginContext, Position, PositionMoved, Record, RunSummary, SinkContext
-from plugins.options import about
+from collect_node.plugin import (
+    Batch,
+    Effect,
+    PluginContext,
+    Position,
+    PositionMoved,
+    Record,
+    RunSummary,
+    SinkContext,
+)
+from collect_node.plugin.options import about
 
 TABLES = """
 CREATE TABLE IF NOT EXISTS positions (task, run, shard, position, PRIMARY KEY (task, run, shard));

@@ -7,8 +7,8 @@ from zoneinfo import ZoneInfo, available_timezones
 
 import msgspec
 
-from plugins.api import Batch, CollectContext, CollectRequest, PluginContext, Record, ShardPlan
-from plugins.options import about
+from collect_node.plugin import Batch, CollectContext, CollectRequest, PluginContext, Record, ShardPlan
+from collect_node.plugin.options import about
 
 
 class SourceOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

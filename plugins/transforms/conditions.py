@@ -1,13 +1,13 @@
-"""Conditions such as `distance >= 500`. Values compare as `plugins.ordering` says: by their meaning, not as text."""
+"""Conditions such as `distance >= 500`. Values compare as `collect_node.plugin.ordering` says: by their meaning, not
+as text."""
 
 import operator
 import re
 from collections.abc import Callable
 from typing import Any
 
-from plugins import ordering
-from plugins.api import Record
-from plugins.digits import text_of
+from collect_node.plugin import Record, ordering
+from collect_node.plugin.exact_json import text_of
 
 _SIGN = re.compile("!=|<=|>=|==?|<|>")
 _ORDERS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}

@@ -5,9 +5,9 @@ from collections.abc import Callable, Collection, Sequence
 from decimal import Decimal
 from typing import Any
 
+from collect_node.plugin.exact_json import text_of
 from plugins import formats
-from plugins.digits import text_of
-from plugins.files.casts import Cast, Type, cast
+from plugins.files.reading.casts import Cast, Type, cast
 
 KINDS = {"date": "date", "instant": "timestamp", "integer": "", "number": ""}
 """The types whose values may be written in several ways -> what `Batch.fields` calls them, if JSON does not show it."""

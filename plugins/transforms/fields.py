@@ -13,10 +13,10 @@ from typing import Annotated, Any
 
 import msgspec
 
+from collect_node.plugin import Batch, Permanent, PluginContext, Record, Rejected
+from collect_node.plugin.options import InvalidOption, OptionProblem, Secret, Usage, about, report_ignored
 from plugins import formats
-from plugins.api import Batch, Permanent, PluginContext, Record, Rejected
-from plugins.files.casts import Type
-from plugins.options import InvalidOption, OptionProblem, Secret, Usage, about, report_ignored
+from plugins.files.reading.casts import Type
 from plugins.transforms.conditions import condition
 from plugins.transforms.conversions import KINDS, conversion
 from plugins.transforms.flattening import flat
@@ -116,7 +116,7 @@ class FieldsOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         return self.rename.get(name, name)
 
     def origin(self, name: str) -> str:
-        """The name that a field had before: see `plugins.api`."""
+        """The name that a field had before: see `collect_node.plugin`."""
         if name in self.set or self.stream:
             return ""
         for old, new in self.rename.items():

@@ -1,6 +1,6 @@
 """Turns the objects in a record into fields."""
 
-from plugins.api import Record
+from collect_node.plugin import Record
 
 DEEPEST = 32
 """Levels of objects. Deeper objects are not flattened."""

@@ -4,7 +4,7 @@ import hmac
 from collections.abc import Callable
 from typing import Any, Literal
 
-from plugins.digits import text_of
+from collect_node.plugin.exact_json import text_of
 
 Mask = Literal["hash", "last4", "redact"]
 HIDDEN = "***"

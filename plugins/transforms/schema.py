@@ -6,9 +6,9 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from plugins.api import Batch, Dropped, Permanent, PluginContext, Rejected
-from plugins.digits import text_of
-from plugins.options import InvalidOption, about
+from collect_node.plugin import Batch, Dropped, Permanent, PluginContext, Rejected
+from collect_node.plugin.exact_json import text_of
+from collect_node.plugin.options import InvalidOption, about
 
 MOST = 1000
 """The most new fields that a shard reports per stream. Objects keyed by id would otherwise add fields without end."""

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectError,
@@ -60,7 +60,7 @@ REMEDY = (
 _decode_page = msgspec.msgpack.Decoder(Page).decode
 
 
-class CrawlCollector:
+class CrawlSource:
     """Pages of web sites, found by their links or in sitemaps."""
 
     Options = CrawlOptions

@@ -18,7 +18,7 @@ from typing import Annotated, Any
 import msgspec
 from yarl import URL
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
@@ -28,11 +28,11 @@ from plugins.api import (
     Retryable,
     ShardPlan,
 )
+from collect_node.plugin.options import MaybeSecret, about, check_headers, needs
 from plugins.http.answer import judge
 from plugins.http.client import Client
 from plugins.http.fetch import Answer, Request
 from plugins.http.options import LARGEST
-from plugins.options import MaybeSecret, about, check_headers, needs
 from plugins.web.urls import check_address
 
 GONE = 200
@@ -59,7 +59,7 @@ class FeedOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         check_headers(self.headers)
 
 
-class FeedCollector:
+class FeedSource:
     """Entries of an RSS or Atom feed."""
 
     Options = FeedOptions

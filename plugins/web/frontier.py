@@ -16,7 +16,7 @@ from typing import Literal
 
 import msgspec
 
-from plugins.api import Cache, Position, Retryable
+from collect_node.plugin import Cache, Position, Retryable
 
 KEPT = 90 * 86_400.0
 """Seconds for which a segment is kept. A crawl must end within this time."""

@@ -4,9 +4,9 @@ from typing import Annotated
 
 import msgspec
 
+from collect_node.plugin.options import InvalidOption, MaybeSecret, about, check_headers, needs
 from plugins.http.options import LARGEST
 from plugins.http.session import CONNECTIONS_PER_HOST
-from plugins.options import InvalidOption, MaybeSecret, about, check_headers, needs
 from plugins.web.page import Selectors, selector_fault
 from plugins.web.urls import check_address
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
-from plugins.api import Record
+from collect_node.plugin import Record
 from plugins.http.body import decoded, read
 from plugins.web.charset import parse_html
 from plugins.web.urls import absolute, normal

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 
 from yarl import URL
 
-from plugins.hosts import normalize_host
-from plugins.options import InvalidOption, check_hosts
+from collect_node.plugin.hosts import normalize_host
+from collect_node.plugin.options import InvalidOption, check_hosts
 
 LONGEST = 2048
 """Characters of a URL, as in the sitemap protocol."""

@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from yarl import URL
 
-from plugins.api import CollectError, Dropped, Permanent, PluginContext, Retryable
+from collect_node.plugin import CollectError, Dropped, Permanent, PluginContext, Retryable
 from plugins.http.answer import LONGEST_WAIT, seconds_until
 from plugins.http.cached import validators
 from plugins.http.client import Client

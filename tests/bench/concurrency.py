@@ -19,7 +19,7 @@ import uvloop
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from node.client.client import Client, encode
+from collect_node.client.client import Client, encode
 from node.services.resources.permits import Concurrency, Permits
 from tests.bench.rates import nodes
 

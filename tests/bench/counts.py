@@ -20,19 +20,19 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
+from collect_node.plugin import Range
 from node.app import App
 from node.cli.bench_tasks import line
 from node.core.scheduling.state import KEEP_RUNS
 from node.execution import loop
 from node.runtime.driver import CoreDriver
-from plugins.api import Range
 from sharding.slots import SLOTS, group_digest, slot_of
 from state import snapshot
 from state.storage.log import Log
-from tests.node.core.desk import Desk, spec
+from tests.bench.plugins.worker import Worker
+from tests.node.core.harness import Desk, spec
 from tests.node.running import local_config, ready, token_of
 from tests.sim.patching import Change, around, changed
-from tests.speed.worker import Worker
 
 WARM = 12
 """Requests for each node that are not counted. Each node must have run some tasks before it runs bundles."""

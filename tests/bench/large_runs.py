@@ -10,7 +10,7 @@ from typing import Any
 
 import psutil
 
-from node.schema import Task
+from collect_node.schema.tasks import Task
 from tests.scenarios.mesh import COMMAND, Mesh, Node, Place, look, until
 
 PATIENCE = 3600.0

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 from aiohttp import ClientSession
 
-from node.client.client import Client
+from collect_node.client.client import Client
 from node.services.metrics.tasks import MOST
 from tests.bench.rates import nodes, run_tasks
 from tests.node.services.tenants.conftest import YEARLY
@@ -30,7 +30,7 @@ import sys
 from time import thread_time
 from node.core.scheduling.run_counters import RunCounters
 from node.execution.plugin_context import Tally
-from node.services.history.recorder import Recorder
+from node.services.throughput.recorder import Recorder
 
 spent = {"seconds": 0.0}
 if "node.execution.worker" not in sys.orig_argv:

@@ -20,9 +20,9 @@ from typing import NamedTuple
 import psutil
 from aiohttp import ClientSession
 
+from collect_node.client.client import Client
 from examples.nodes import COMMAND, FACTS, join_token
 from node.cli.bench_tasks import ended, line
-from node.client.client import Client
 from node.runtime.health import GIVES_UP
 from sharding.slots import SLOTS
 

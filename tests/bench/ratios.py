@@ -16,8 +16,8 @@ import msgspec
 
 from node.cli.bench_records import write_rows
 from node.cli.bench_tasks import line
+from tests.bench.plugins.worker import Worker
 from tests.bench.rates import cpu, nodes, run_tasks
-from tests.speed.worker import Worker
 
 ROUNDS = 7
 TASKS = 50_000

@@ -12,12 +12,12 @@ from unittest import mock
 
 import msgspec
 
+from collect_node.plugin import ShardPlan
+from collect_node.schema.spec import Expect
 from node.core.protocol.jobs import Job, JobKey
-from node.schema import Expect
 from node.spec.effective import decode_spec
 from node.spec.schedule import start_delay
-from plugins.api import ShardPlan
-from tests.node.core.desk import Desk, member, run_all, spec
+from tests.node.core.harness import Desk, member, run_all, spec
 
 PERIOD, DEADLINE = 600, 300
 SLOWNESS = {

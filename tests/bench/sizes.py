@@ -11,8 +11,8 @@ from pathlib import Path
 
 import psutil
 
-from node.client.client import Client
-from node.schema import TERMINAL
+from collect_node.client.client import Client
+from collect_node.schema.tasks import TERMINAL
 from tests.bench.rates import nodes
 
 ROUNDS = 3

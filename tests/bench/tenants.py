@@ -8,8 +8,8 @@ from collections import Counter
 import psutil
 from aiohttp import ClientSession
 
-from node.client.client import Client, encode
-from node.schema import Tenant
+from collect_node.client.client import Client, encode
+from collect_node.schema.access import Tenant
 from tests.bench.rates import nodes
 from tests.node.running import over
 from tests.node.services.tenants.conftest import SMALL, change, create

@@ -13,7 +13,7 @@ from typing import Any
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from node.schema import Run
+from collect_node.schema.tasks import Run
 from tests.connectors.proofs import ITEMS, mesh_with
 from tests.scenarios.mesh import Node, look, submit, until
 

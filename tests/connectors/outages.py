@@ -16,10 +16,10 @@ import pytest
 from aiohttp import web
 from redis import Redis
 
-from node.client.client import Client
-from node.services.stores.rows import RUNS
+from collect_node.client.client import Client
+from node.services.mirrors.rows import RUNS
 from tests import servers
-from tests.node.services.stores.test_stores import SMALL, Documents, states, until, warned
+from tests.node.services.mirrors.test_stores import SMALL, Documents, states, until, warned
 from tests.plugins.databases import Base
 from tests.plugins.http_server import always, serving
 from tests.plugins.queues import Queue

@@ -17,8 +17,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from redis import Redis
 
+from collect_node.client.client import ProblemError
 from node.cli import app
-from node.client.client import ProblemError
 from tests.connectors.programs import installed
 from tests.docs import shop
 from tests.docs.blocks import GUIDES, commands

@@ -13,18 +13,18 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from plugins.api import Range, Record, Since
-from plugins.bench import BenchCollector
-from plugins.files.csv import CsvCollector
-from plugins.files.json_source import JsonCollector
-from plugins.files.jsonl import JsonlCollector
-from plugins.files.parquet import ParquetCollector
-from plugins.files.text import LinesCollector
-from plugins.http.source import HttpCollector
-from plugins.sql.source import SqlCollector
-from plugins.testing import FolderRoots, check_collector
+from collect_node.plugin import Range, Record, Since
+from collect_node.plugin.testing import FolderRoots, check_collector
+from plugins.bench import BenchSource
+from plugins.files.formats.csv import CsvSource
+from plugins.files.formats.json import JsonSource
+from plugins.files.formats.jsonl import JsonlSource
+from plugins.files.formats.parquet import ParquetSource
+from plugins.files.formats.text import LinesSource
+from plugins.http.source import HttpSource
+from plugins.sql.source import SqlSource
 from tests.plugins.http_server import serving
-from tests.plugins.materials import full
+from tests.plugins.sample_data import full
 
 ROWS: list[Record] = [
     {
@@ -96,7 +96,7 @@ async def test_csv(tmp_path: Path, name: str, suffix: str) -> None:
             archive.writestr("two/two.csv", as_csv(ROWS[20:]))
     else:
         (tmp_path / f"rows.csv{suffix}").write_bytes(pack[suffix](data))
-    await check(CsvCollector, {"path": f"rows.csv{suffix}"}, tmp_path, name)
+    await check(CsvSource, {"path": f"rows.csv{suffix}"}, tmp_path, name)
 
 
 @requests
@@ -105,7 +105,7 @@ async def test_csv_glob(tmp_path: Path, name: str) -> None:
     (tmp_path / "2024" / "a" / "x.csv").write_bytes(as_csv(ROWS[:7]))
     (tmp_path / "2024" / "y.csv.gz").write_bytes(gzip.compress(as_csv(ROWS[7:30])))
     (tmp_path / "2024" / "z.csv").write_bytes(as_csv(ROWS[30:]))
-    await check(CsvCollector, {"path": "data:2024/**/*.csv*"}, tmp_path, name)
+    await check(CsvSource, {"path": "data:2024/**/*.csv*"}, tmp_path, name)
 
 
 @requests
@@ -113,7 +113,7 @@ async def test_csv_glob(tmp_path: Path, name: str) -> None:
 async def test_jsonl(tmp_path: Path, name: str, suffix: str) -> None:
     data = as_jsonl(ROWS)
     (tmp_path / f"rows.jsonl{suffix}").write_bytes(gzip.compress(data) if suffix else data)
-    await check(JsonlCollector, {"path": f"rows.jsonl{suffix}"}, tmp_path, name)
+    await check(JsonlSource, {"path": f"rows.jsonl{suffix}"}, tmp_path, name)
 
 
 @requests
@@ -141,8 +141,8 @@ async def test_sql(tmp_path: Path, name: str, options: dict[str, Any]) -> None:
     if options.get("key") == "number":
         expected = [{**row, "number": int(row["id"])} for row in expected]
     await check_collector(
-        SqlCollector,
-        SqlCollector.Options(path="rows.db", **options),
+        SqlSource,
+        SqlSource.Options(path="rows.db", **options),
         roots=FolderRoots(tmp_path),
         request=request,
         expected=expected,
@@ -162,8 +162,8 @@ async def test_http(name: str) -> None:
     async with serving() as api:
         api.handler = pages
         await check_collector(
-            HttpCollector,
-            HttpCollector.Options(url=api.url(), params={"page": "{page}"}),
+            HttpSource,
+            HttpSource.Options(url=api.url(), params={"page": "{page}"}),
             http=api.pool.session,
             request=request,
             expected=expected,
@@ -172,12 +172,10 @@ async def test_http(name: str) -> None:
 
 
 async def test_bench() -> None:
-    found = await check_collector(
-        BenchCollector, BenchCollector.Options(records=20, columns=3, record_bytes=30)
-    )
+    found = await check_collector(BenchSource, BenchSource.Options(records=20, columns=3, record_bytes=30))
     assert [record["c1"] for record in found] == [str(number) for number in range(20)]
     assert len(found[0]) == 3
-    assert await check_collector(BenchCollector, BenchCollector.Options(payload="x" * 200)) == []
+    assert await check_collector(BenchSource, BenchSource.Options(payload="x" * 200)) == []
 
 
 @requests
@@ -188,13 +186,13 @@ async def test_parquet(tmp_path: Path, name: str) -> None:
 
     pq.write_table(pa.Table.from_pylist(ROWS[:23]), tmp_path / "a.parquet", row_group_size=5)
     pq.write_table(pa.Table.from_pylist(ROWS[23:]), tmp_path / "b.parquet")
-    await check(ParquetCollector, {"path": "*.parquet"}, tmp_path, name)
+    await check(ParquetSource, {"path": "*.parquet"}, tmp_path, name)
 
 
 @requests
 async def test_json(tmp_path: Path, name: str) -> None:
     (tmp_path / "rows.json").write_text(json.dumps({"data": ROWS}))
-    await check(JsonCollector, {"path": "rows.json", "records": "data"}, tmp_path, name)
+    await check(JsonSource, {"path": "rows.json", "records": "data"}, tmp_path, name)
 
 
 @requests
@@ -204,8 +202,8 @@ async def test_lines(tmp_path: Path, name: str) -> None:
     request, expected = REQUESTS[name]
     ids = {row["id"] for row in expected}
     await check_collector(
-        LinesCollector,
-        LinesCollector.Options(path="rows.log", pattern=r"(?P<id>\d+) (?P<at>\S+) (?P<text>\d+)"),
+        LinesSource,
+        LinesSource.Options(path="rows.log", pattern=r"(?P<id>\d+) (?P<at>\S+) (?P<text>\d+)"),
         roots=FolderRoots(tmp_path),
         request=request,
         expected=[row for row in rows if row["id"] in ids],

@@ -10,12 +10,12 @@ from bson import ObjectId
 from pymongo import MongoClient
 from pymongo.database import Database
 
-from plugins.api import CollectContext, Range, Record, ShardPlan, Since
+from collect_node.plugin import CollectContext, Range, Record, ShardPlan, Since
+from collect_node.plugin.testing import Target, check_collector, check_sink, plugin_context
 from plugins.mongodb.changes import MongoChanges
 from plugins.mongodb.sink import MongoSink
-from plugins.mongodb.source import MongoCollector
-from plugins.testing import Target, check_collector, check_sink, plugin_context
-from tests.plugins.materials import full
+from plugins.mongodb.source import MongoSource
+from tests.plugins.sample_data import full
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning"
@@ -74,8 +74,8 @@ REQUESTS = {
 async def test_source(mongodb: str, database: Database[dict[str, Any]], name: str) -> None:
     database.rows.insert_many(ROWS)
     request, expected = REQUESTS[name]
-    options = MongoCollector.Options(url=url_of(mongodb, database), collection="rows")
-    await check_collector(MongoCollector, options, request=request, expected=expected, sizes=(3, 1000))
+    options = MongoSource.Options(url=url_of(mongodb, database), collection="rows")
+    await check_collector(MongoSource, options, request=request, expected=expected, sizes=(3, 1000))
 
 
 async def test_values_that_cannot_be_compared_are_counted(
@@ -83,8 +83,8 @@ async def test_values_that_cannot_be_compared_are_counted(
 ) -> None:
     days = ["NA", None, "2024-01-02", DAY + dt.timedelta(days=400), DAY]
     database.rows.insert_many([{"_id": number, "at": day} for number, day in enumerate(days)])
-    options = MongoCollector.Options(url=url_of(mongodb, database), collection="rows")
-    source = MongoCollector()
+    options = MongoSource.Options(url=url_of(mongodb, database), collection="rows")
+    source = MongoSource()
     await source.initialize(plugin_context(options))
     request = full(mode="range", range=RANGE)
     batches = [
@@ -105,8 +105,8 @@ async def test_documents_of_all_sizes(mongodb: str, database: Database[dict[str,
     """The source asks for more or fewer documents at once, and misses none."""
     sizes = [1] * 150 + [200_000] * 30 + [1] * 300
     database.rows.insert_many([{"_id": number, "text": "x" * size} for number, size in enumerate(sizes)])
-    source = MongoCollector()
-    options = MongoCollector.Options(url=url_of(mongodb, database), collection="rows")
+    source = MongoSource()
+    options = MongoSource.Options(url=url_of(mongodb, database), collection="rows")
     await source.initialize(plugin_context(options))
     context = CollectContext(request=full(), shard=ShardPlan(key="0000"))
     batches = [batch async for batch in source.collect(context)]
@@ -119,8 +119,8 @@ async def test_ids_of_all_kinds(mongodb: str, database: Database[dict[str, Any]]
     """MongoDB's own comparisons would leave out ids of another kind than the position."""
     ids = [*range(5), *"abcde", *(ObjectId() for _ in range(5)), 2.5, b"x", DAY, {"b": 1, "a": 2}, True]
     database.rows.insert_many([{"_id": one} for one in ids])
-    options = MongoCollector.Options(url=url_of(mongodb, database), collection="rows")
-    found = await check_collector(MongoCollector, options, request=full(hints={"shards": 4}))
+    options = MongoSource.Options(url=url_of(mongodb, database), collection="rows")
+    found = await check_collector(MongoSource, options, request=full(hints={"shards": 4}))
     assert len(found) == len(ids)
 
 

@@ -1,19 +1,19 @@
 """The contract of the RabbitMQ plugins, on a server."""
 
+from collect_node.plugin.testing import Target, check_collector, check_sink
 from plugins.rabbitmq.sink import RabbitSink
-from plugins.rabbitmq.source import RabbitCollector
-from plugins.testing import Target, check_collector, check_sink
-from tests.plugins.materials import full
+from plugins.rabbitmq.source import RabbitSource
 from tests.plugins.queues import Queue
+from tests.plugins.sample_data import full
 
 
 async def test_source(rabbitmq: str) -> None:
     queue = Queue(rabbitmq)
     rows = [{"id": number, "text": f"ü {number}"} for number in range(60)]
     await queue.put(rows)
-    options = RabbitCollector.Options(url=rabbitmq, queue=queue.name, idle=0.3)
+    options = RabbitSource.Options(url=rabbitmq, queue=queue.name, idle=0.3)
     request = full(mode="incremental")
-    await check_collector(RabbitCollector, options, request=request, expected=rows, sizes=(7,))
+    await check_collector(RabbitSource, options, request=request, expected=rows, sizes=(7,))
 
 
 async def test_sink(rabbitmq: str) -> None:

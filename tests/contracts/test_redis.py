@@ -8,13 +8,13 @@ from typing import Any, Literal
 import pytest
 from redis import Redis
 
-from plugins.api import Record, Since
-from plugins.redis.keys import RedisCollector
+from collect_node.plugin import Record, Since
+from collect_node.plugin.testing import Target, check_collector, check_sink
+from plugins.redis.keys import RedisSource
 from plugins.redis.lists import RedisList
 from plugins.redis.sink import RedisSink
 from plugins.redis.streams import RedisStream
-from plugins.testing import Target, check_collector, check_sink
-from tests.plugins.materials import full, typed
+from tests.plugins.sample_data import full, typed
 
 _names = itertools.count()
 
@@ -35,8 +35,8 @@ async def test_keys(redis: str, client: Any) -> None:
         600
     ):  # each moves a part of the table that the server is enlarging, which changes the order
         client.get("other")
-    options = RedisCollector.Options(url=redis, keys="row:*")
-    await check_collector(RedisCollector, options, expected=expected, sizes=(20, 1000))
+    options = RedisSource.Options(url=redis, keys="row:*")
+    await check_collector(RedisSource, options, expected=expected, sizes=(20, 1000))
 
 
 async def test_stream(redis: str, client: Any) -> None:

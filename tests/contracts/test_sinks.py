@@ -3,13 +3,13 @@ from pathlib import Path
 
 import pytest
 
+from collect_node.plugin.testing import FolderRoots, Target, check_sink
 from plugins.bench import DiscardSink
-from plugins.files.csv import CsvSink
-from plugins.files.jsonl import JsonlSink
-from plugins.files.parquet import ParquetSink
+from plugins.files.formats.csv import CsvSink
+from plugins.files.formats.jsonl import JsonlSink
+from plugins.files.formats.parquet import ParquetSink
 from plugins.sql.sink import SqlSink
-from plugins.testing import FolderRoots, Target, check_sink
-from tests.plugins.materials import (
+from tests.plugins.sample_data import (
     csv_stored,
     folder_target,
     jsonl_stored,

@@ -2,13 +2,13 @@
 
 import pytest
 
-from plugins.api import Range, Record, Since
+from collect_node.plugin import Range, Record, Since
+from collect_node.plugin.testing import Target, check_collector, check_sink
 from plugins.sql import shards
 from plugins.sql.sink import SqlSink
-from plugins.sql.source import SqlCollector
-from plugins.testing import Target, check_collector, check_sink
+from plugins.sql.source import SqlSource
 from tests.plugins.databases import Base, base
-from tests.plugins.materials import full
+from tests.plugins.sample_data import full
 
 __all__ = ["base"]
 
@@ -74,8 +74,8 @@ async def test_source(base: Base, table: str, name: str, monkeypatch: pytest.Mon
     monkeypatch.setattr(shards, "SMALL", 10)
     fill(base, table)
     request, expected = REQUESTS[name]
-    options, rows = SqlCollector.Options(url=base.url, table="t"), [*map(trimmed, expected)]
-    await check_collector(SqlCollector, options, request=request, expected=rows, sizes=(13, 1000))
+    options, rows = SqlSource.Options(url=base.url, table="t"), [*map(trimmed, expected)]
+    await check_collector(SqlSource, options, request=request, expected=rows, sizes=(13, 1000))
 
 
 @pytest.mark.parametrize("mode", sorted(SqlSink.modes))

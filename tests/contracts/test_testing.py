@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
@@ -21,10 +21,7 @@ from plugins.api import (
     ShardPlan,
     SinkContext,
 )
-from plugins.files.jsonl import JsonlCollector
-from plugins.starter.sink import Sink, SinkOptions
-from plugins.starter.source import Source, SourceOptions
-from plugins.testing import (
+from collect_node.plugin.testing import (
     FolderRoots,
     Target,
     check_collector,
@@ -33,6 +30,9 @@ from plugins.testing import (
     check_transform,
     plugin_context,
 )
+from plugins.files.formats.jsonl import JsonlSource
+from plugins.starter.sink import Sink, SinkOptions
+from plugins.starter.source import Source, SourceOptions
 
 AREA = SourceOptions(area="Indian/")
 
@@ -82,8 +82,8 @@ async def test_a_source_that_cannot_be_cancelled_is_found() -> None:
 
 
 async def test_a_source_that_cannot_be_read_has_to_say_so(tmp_path: Path) -> None:
-    options = JsonlCollector.Options(path="missing.jsonl")
-    error = await check_failure(JsonlCollector, options, roots=FolderRoots(tmp_path))
+    options = JsonlSource.Options(path="missing.jsonl")
+    error = await check_failure(JsonlSource, options, roots=FolderRoots(tmp_path))
     assert isinstance(error, Permanent)
     with pytest.raises(AssertionError, match="raises nothing"):
         await check_failure(Source, AREA)

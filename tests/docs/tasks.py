@@ -7,8 +7,8 @@ import tomllib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 
+from collect_node.schema.tasks import TERMINAL, Run
 from node.cli import app
-from node.schema import TERMINAL, Run
 from tests.docs import shop
 from tests.docs.blocks import DOCS, GUIDES, blocks
 from tests.plugins.http_server import serving

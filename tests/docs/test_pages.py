@@ -15,13 +15,13 @@ from typing import Any
 import msgspec
 import pytest
 
+from collect_node.plugin.options import OptionErrors, OptionProblem, decode, schema
+from collect_node.schema.spec import TaskFile
 from node.cli.contexts import Contexts
 from node.config.config import load
-from node.schema import TaskFile
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from plugins.options import OptionErrors, OptionProblem, decode, schema
 from plugins.reference import tables
 from plugins.registry import PluginInfo
 from tests.docs.blocks import DOCS, PLUGIN, TEXTS, TUTORIALS, blocks, examples
@@ -49,7 +49,7 @@ NEW_MAIL = '''
 
 def test_new_mail(tmp_path: Path) -> None:
     """The page leaves this one out: it shows nothing new to a reader."""
-    from plugins.api import Since
+    from collect_node.plugin import Since
 
     test_mail(tmp_path)
     request = CollectRequest(task="t", run="r", mode="incremental", since=Since("", 15))
@@ -218,7 +218,7 @@ def _anchors(page: Path) -> set[str]:
 
 def test_the_messages_that_are_explained_exist() -> None:
     """Each message of docs/troubleshooting.md is a part of a text in the code; … stands for what varies."""
-    modules = [path for package in ("node", "plugins") for path in (ROOT / package).rglob("*.py")]
+    modules = [path for package in ("collect_node", "node", "plugins") for path in (ROOT / package).rglob("*.py")]
     nodes = (node for path in modules for node in ast.walk(ast.parse(path.read_text())))
     texts = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant))
     page = (ROOT / "docs" / "troubleshooting.md").read_text()

@@ -11,8 +11,8 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from collect_node.client.client import Client, ProblemError, encode
 from node import service
-from node.client.client import Client, ProblemError, encode
 from node.execution.shared_rate import TenantResources
 from node.problems import refuse
 from node.services import SERVICES

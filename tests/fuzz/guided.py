@@ -14,7 +14,7 @@ from pathlib import Path
 
 import atheris
 
-with atheris.instrument_imports(include=["gossip", "state", "node", "plugins"]):
+with atheris.instrument_imports(include=["collect_node", "gossip", "state", "node", "plugins"]):
     from tests.fuzz.corpus import SOUND, draw
     from tests.fuzz.targets import TARGETS, Target
 

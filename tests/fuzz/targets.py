@@ -13,6 +13,7 @@ from typing import Any, Self
 
 import msgspec
 
+from collect_node.plugin.options import OptionErrors, decode
 from gossip.codec import Packet
 from gossip.codec import unpack as gossip_unpack
 from gossip.effects import Received, Tick
@@ -29,18 +30,17 @@ from node.security.access_tokens import AccessTokens
 from node.spec import schedule, units
 from node.spec.check import SpecChecker
 from node.spec.problems import InvalidSpec
-from plugins.files.csv import CsvCollector
-from plugins.files.jsonl import JsonlSink
-from plugins.http.source import HttpCollector
-from plugins.options import OptionErrors, decode
-from plugins.sql.source import SqlCollector
+from plugins.files.formats.csv import CsvSource
+from plugins.files.formats.jsonl import JsonlSink
+from plugins.http.source import HttpSource
+from plugins.sql.source import SqlSource
 from state import envelope
 from state import facts as model
 from state.document import Document, Malformed, inspect
 from state.index import UNREADABLE
 from tests.fuzz.acceptance import Life
 from tests.gossip.peers import acquainted, machine
-from tests.node.plugs import facts, registry
+from tests.node.fake_plugins import facts, registry
 
 Target = Callable[[bytes], None]
 
@@ -203,7 +203,7 @@ def options(data: bytes) -> None:
         return
     if not isinstance(value, dict):
         return
-    for plugin in (CsvCollector, HttpCollector, SqlCollector, JsonlSink):
+    for plugin in (CsvSource, HttpSource, SqlSource, JsonlSink):
         try:
             decode(plugin.Options, value)
         except OptionErrors as error:

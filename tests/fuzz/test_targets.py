@@ -12,7 +12,7 @@ from node.spec.check import SpecChecker
 from state import envelope
 from tests.fuzz.corpus import SOUND, draw
 from tests.fuzz.targets import TARGETS
-from tests.node.plugs import facts, registry
+from tests.node.fake_plugins import facts, registry
 
 COSTLY = {"acceptance": 20, "toml": 60}
 

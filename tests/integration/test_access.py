@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientError, ClientSession
 
+from collect_node.client.client import Client, ProblemError
 from node.api import access
 from node.app import App
-from node.client.client import Client, ProblemError
 from node.membership.roster_sync import Spread
 from tests.node.running import local_config, ready, token_of
 from tests.node.transport.kit import until

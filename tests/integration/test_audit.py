@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientSession
 
+from collect_node.client.client import Client, ProblemError
 from gossip.member import State
 from node.app import App
-from node.client.client import Client, ProblemError
 from node.services.audit.chain import Chain
 from tests.node.running import local_config, ready, token_of
 from tests.node.transport.kit import until

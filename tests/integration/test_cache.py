@@ -10,8 +10,8 @@ import aiohttp
 import pytest
 from redis import Redis
 
+from collect_node.client.client import Client
 from node.app import App
-from node.client.client import Client
 from node.config.stores import StoreConfig
 from node.execution.cache import LARGEST, TenantCache
 from node.services.cache.disk import Disk

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from node.client.client import Client
+from collect_node.client.client import Client
+from collect_node.plugin import Retryable
 from node.execution.plugins import Cadence
 from node.execution.progress import Progress
 from node.problems import Refused, refuse
 from node.services.tasks.dead_letters import LetterWrites
-from plugins.api import Retryable
 from plugins.registry import Registry
 from tests.node.execution.samples import STORES, CountSource, MemorySink, Store
 from tests.node.running import RunningNode, over, ready

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from collect_node.client.client import Client
 from node.app import App
-from node.client.client import Client
 from state.replication import replicator
 from state.replication.messages import Stored
 from tests.node.running import local_config, ready, token_of

@@ -16,8 +16,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from node.client.client import Client, ProblemError, encode
-from node.schema import Task
+from collect_node.client.client import Client, ProblemError, encode
+from collect_node.schema.tasks import Task
 from tests.node.running import RunningNode, over, ready
 
 SECRET = 'Zq7/kP+x "w"&<é>~Vb41'

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from aiohttp import ClientSession
 
-from node.client.client import Client
+from collect_node.client.client import Client
 from tests.node.running import RunningNode, over, ready
 from tests.node.transport.kit import until
 from tests.scenarios.mesh import until as answered

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from node.client.client import ProblemError
-from node.schema import Task
+from collect_node.client.client import ProblemError
+from collect_node.schema.tasks import Task
 from tests.scenarios.mesh import Mesh, finished, set_rate, submit, until
 
 pytestmark = pytest.mark.processes

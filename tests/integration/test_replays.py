@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from node.client.client import Client
-from tests.plugins.materials import jsonl_stored
+from collect_node.client.client import Client
+from tests.plugins.sample_data import jsonl_stored
 from tests.scenarios.mesh import Mesh, Node, finished, submit
 
 pytestmark = pytest.mark.processes

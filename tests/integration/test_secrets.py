@@ -9,10 +9,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import BaseTestServer, TestServer
 
+from collect_node.client.client import Client, ProblemError
+from collect_node.schema.access import Secret
 from gossip.member import State
 from node.app import App
-from node.client.client import Client, ProblemError
-from node.schema import Secret
 from tests.node.running import local_config, over, ready, token_of
 from tests.node.transport.kit import until
 

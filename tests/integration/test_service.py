@@ -11,14 +11,14 @@ import msgspec
 import pytest
 from aiohttp import web
 
+from collect_node.client.client import Client, ProblemError
 from node.api.request import check_parameters
 from node.api.response import json_answer
 from node.api.route import Route, part
 from node.app import App
-from node.client.client import Client, ProblemError
 from node.problems import refuse
 from node.runtime.sharing import keep
-from node.security.commons import Commons
+from node.security.shared_records import Commons
 from node.service import Host, Service
 from node.services import SERVICES
 from node.spec.effective import decode_spec

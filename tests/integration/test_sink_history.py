@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from node.backup.schema import Import, TaskHistory
+from collect_node.client.client import Client
+from collect_node.schema.backup import Import, TaskHistory
+from collect_node.schema.tasks import Task
 from node.cli.app import run as collect
 from node.cli.failures import OK
 from node.cli.restore import import_tasks
-from node.client.client import Client
-from node.schema import Task
 from tests.integration.destinations import Bucket, Collection, Destination, Folder, RedisList, Server, Sqlite
 from tests.node.running import RunningNode, over, ready
 from tests.scenarios.mesh import until

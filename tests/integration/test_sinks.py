@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.plugins.databases import Base
-from tests.plugins.materials import parquet_stored
+from tests.plugins.sample_data import parquet_stored
 from tests.ports import free_ports
 from tests.scenarios.mesh import Mesh, look, until
 from tests.servers import run_postgresql

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.plugins.materials import jsonl_stored
+from tests.plugins.sample_data import jsonl_stored
 from tests.scenarios.mesh import Mesh, finished, submit
 
 pytestmark = pytest.mark.processes

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from node.schema import Task
+from collect_node.schema.tasks import Task
 from tests.scenarios.mesh import Mesh, finished, submit
 
 pytestmark = pytest.mark.processes

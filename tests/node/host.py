@@ -30,17 +30,17 @@ from node.runtime.settings import MeshSettings
 from node.runtime.storage import Storage
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import AccessTokens
-from node.security.commons import Commons, R
 from node.security.keyring import KeyRing
 from node.security.keys import new_cluster_key
 from node.security.revisions import Revisions
 from node.security.roster import Roster
+from node.security.shared_records import Commons, R
 from node.service import Background, Host, Service, make_services
 from node.services import SERVICES
 from plugins.net import NetworkRules
 from state.storage.archive import Row, packed
-from tests.node.core.desk import Desk
-from tests.node.plugs import registry
+from tests.node.core.harness import Desk
+from tests.node.fake_plugins import registry
 from tests.node.wire import Wire
 
 

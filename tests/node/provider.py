@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from jwt.algorithms import RSAAlgorithm
 from yarl import URL
 
-from node.client.client import Client, encode
+from collect_node.client.client import Client, encode
 from tests.node.running import RunningNode
 
 KEY = rsa.generate_private_key(65537, 2048)

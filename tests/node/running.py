@@ -13,11 +13,11 @@ from typing import Any, TypeVar
 import pytest
 import structlog
 
+from collect_node.client.client import Client
+from collect_node.schema.tasks import TERMINAL, Task
 from node.app import App
-from node.client.client import Client
 from node.config.config import Config, load
 from node.config.sources import FLAGS
-from node.schema import TERMINAL, Task
 from node.service import Service
 from node.services import SERVICES
 from tests.node.transport.kit import until

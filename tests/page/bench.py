@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from statistics import median
 
-from node.client.client import encode
+from collect_node.client.client import encode
 from tests.page.browser import chromium, new_tab
 from tests.scenarios.mesh import PATIENT, Mesh, until
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from node.client.client import Client
+from collect_node.client.client import Client
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, Page

@@ -10,7 +10,7 @@ from typing import Literal
 
 import pytest
 
-from node.client.client import Client
+from collect_node.client.client import Client
 from node.services.page.routes import FILES
 from tests.node.services.alerts.inbox import configure, listening
 from tests.node.services.tenants.conftest import create

@@ -10,8 +10,8 @@ import pytest
 import pytest_asyncio
 from aiohttp import ClientSession
 
+from collect_node.client.client import Client
 from node.cli.app import run
-from node.client.client import Client
 from node.services.page.routes import FILES, POLICY
 from tests.node.running import RunningNode, over, ready
 from tests.node.services.tenants.conftest import YEARLY, create

@@ -2,9 +2,9 @@
 
 import pytest
 
-from plugins.files.bucket import S3
-from plugins.files.bucket_store import BucketStore
-from plugins.files.commits import COMMITS
+from plugins.files.stores.bucket import S3
+from plugins.files.stores.bucket_store import BucketStore
+from plugins.files.writing.commits import COMMITS
 from tests.servers import open_bucket
 
 

@@ -9,12 +9,19 @@ from typing import Any
 
 import msgspec
 
-from plugins import ordering
-from plugins.api import CollectContext, CollectRequest, RunSummary, ShardPlan, Since, SinkContext
-from plugins.files.jsonl import JsonlSink
+from collect_node.plugin import (
+    CollectContext,
+    CollectRequest,
+    RunSummary,
+    ShardPlan,
+    Since,
+    SinkContext,
+    ordering,
+)
+from collect_node.plugin.testing import TASK, FolderRoots, plugin_context
+from plugins.files.formats.jsonl import JsonlSink
 from plugins.sql.sink import SqlSink
-from plugins.testing import TASK, FolderRoots, plugin_context
-from tests.plugins.materials import jsonl_stored, table_stored
+from tests.plugins.sample_data import jsonl_stored, table_stored
 
 
 def through_json(value: Any, kind: Any = Any) -> Any:

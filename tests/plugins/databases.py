@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from plugins.sql.place import parse
+from plugins.sql.url import parse
 
 _numbers = itertools.count(1)
 SERVERS = ["mariadb", "postgresql"]

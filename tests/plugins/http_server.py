@@ -7,12 +7,20 @@ from typing import Any
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from plugins.api import NO_CACHE, Batch, Cache, CollectContext, CollectRequest, PluginContext, ShardPlan
+from collect_node.plugin import (
+    NO_CACHE,
+    Batch,
+    Cache,
+    CollectContext,
+    CollectRequest,
+    PluginContext,
+    ShardPlan,
+)
+from collect_node.plugin.options import resolve
 from plugins.http.options import HttpOptions
 from plugins.http.session import Web
-from plugins.http.source import HttpCollector
+from plugins.http.source import HttpSource
 from plugins.net import NetworkRules
-from plugins.options import resolve
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 NOW = 1_700_000_000.0
@@ -49,9 +57,9 @@ class Api:
     def url(self, path: str = "/items", host: str = "127.0.0.1") -> str:
         return f"http://{host}:{self.server.port}{path}"
 
-    async def collector(self, secrets: dict[str, str] | None = None, **options: Any) -> HttpCollector:
+    async def collector(self, secrets: dict[str, str] | None = None, **options: Any) -> HttpSource:
         made = resolve(HttpOptions, {"url": self.url(), **options}, (secrets or {}).get)
-        collector = HttpCollector()
+        collector = HttpSource()
         await collector.initialize(
             PluginContext(
                 options=made,

@@ -13,7 +13,7 @@ import psutil
 import pytest
 import uvloop
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
@@ -24,11 +24,11 @@ from plugins.api import (
     Since,
     SinkContext,
 )
+from collect_node.plugin.options import OptionErrors, decode
+from collect_node.plugin.testing import Counters, FolderRoots, plugin_context
 from plugins.bridges.airbyte import AirbyteSource
 from plugins.bridges.lines import ExecSink, ExecSource
 from plugins.bridges.singer import TapSource, TargetSink
-from plugins.options import OptionErrors, decode
-from plugins.testing import Counters, FolderRoots, plugin_context
 from tests.node.transport.kit import until
 
 PROGRAM = (sys.executable, "-IS", str(Path(__file__).with_name("program.py")))

@@ -21,15 +21,15 @@ from pymongo import MongoClient
 from redis import Redis
 from yarl import URL
 
-from plugins.api import Batch, CollectContext, Retryable, RunSummary, SinkContext
+from collect_node.plugin import Batch, CollectContext, Retryable, RunSummary, SinkContext
+from collect_node.plugin.options import resolve
+from collect_node.plugin.testing import FolderRoots, plugin_context
 from plugins.http.session import Web
 from plugins.net import NetworkRules
-from plugins.options import resolve
-from plugins.testing import FolderRoots, plugin_context
 from tests.plugins.buckets import Files
 from tests.plugins.http_server import always, serving
-from tests.plugins.materials import full
 from tests.plugins.queues import Queue
+from tests.plugins.sample_data import full
 from tests.reference import ROOT, plugins_of
 
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
@@ -198,7 +198,7 @@ async def test_a_connection_that_goes_silent_ends_the_attempt(
     for module in ("rabbitmq.connection", "rabbitmq.source", "rabbitmq.sink", "redis.connection"):
         patch(f"plugins.{module}.PATIENCE", DEADLINE)
     patch("plugins.mongodb.connection.PATIENCE", 1000 * DEADLINE)
-    patch("plugins.files.bucket.TIMEOUT", timedelta(seconds=DEADLINE))
+    patch("plugins.files.stores.bucket.TIMEOUT", timedelta(seconds=DEADLINE))
     async with contextlib.AsyncExitStack() as relays:
         runs = []
         for limit in range(working.messages):

@@ -12,17 +12,17 @@ import pytest
 from pymongo import MongoClient
 from redis import Redis
 
+from collect_node.plugin import Batch, Retryable, RunSummary, SinkContext
+from collect_node.plugin.erasure import Erasure
+from collect_node.plugin.testing import plugin_context
 from node.execution.roots import FolderRoots
-from plugins.api import Batch, Retryable, RunSummary, SinkContext
-from plugins.erasure import Erasure
-from plugins.files.csv import CsvSink
-from plugins.files.jsonl import JsonlSink
-from plugins.files.parquet import ParquetSink
-from plugins.files.store import FolderStore
+from plugins.files.formats.csv import CsvSink
+from plugins.files.formats.jsonl import JsonlSink
+from plugins.files.formats.parquet import ParquetSink
+from plugins.files.stores.store import FolderStore
 from plugins.mongodb.sink import MongoSink
 from plugins.redis.sink import RedisSink
 from plugins.sql.sink import SqlSink
-from plugins.testing import plugin_context
 from tests.plugins.buckets import Files
 from tests.plugins.databases import Base, base
 

@@ -17,10 +17,10 @@ PACKAGE = ROOT / "examples" / "plugin"
 
 SCRIPT = """
 import asyncio, json, sys
-from plugins.api import Batch, RecordError
-from plugins.options import OptionErrors, decode
+from collect_node.plugin import Batch, RecordError
+from collect_node.plugin.options import OptionErrors, decode
 from plugins.registry import Registry
-from plugins.testing import check_collector, plugin_context
+from collect_node.plugin.testing import check_collector, plugin_context
 
 registry = Registry.installed()
 info = {f"{one.kind}:{one.name}": one for one in registry.describe()}

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from collect_node.plugin.ordering import INSTANT, NUMBER, spell
 from plugins.formats import Ambiguous, layout, recognise
-from plugins.ordering import INSTANT, NUMBER, spell
 
 
 @pytest.mark.parametrize(

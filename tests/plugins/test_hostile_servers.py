@@ -8,10 +8,10 @@ import pytest
 from aiohttp import web
 from msgspec.structs import replace
 
-from plugins.api import CollectError, Permanent
-from plugins.files.bucket import S3, BucketFiles
-from plugins.mongodb.source import MongoCollector
-from plugins.testing import plugin_context
+from collect_node.plugin import CollectError, Permanent
+from collect_node.plugin.testing import plugin_context
+from plugins.files.stores.bucket import S3, BucketFiles
+from plugins.mongodb.source import MongoSource
 from tests.plugins.http_server import always, serving
 
 
@@ -51,8 +51,8 @@ class OnlyLocalhost:
 
 @pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 async def test_the_members_that_a_replica_set_names_are_checked(mongodb: str) -> None:
-    options = MongoCollector.Options(url=mongodb.replace("127.0.0.1", "localhost") + "/shop", collection="a")
-    source = MongoCollector()
+    options = MongoSource.Options(url=mongodb.replace("127.0.0.1", "localhost") + "/shop", collection="a")
+    source = MongoSource()
     await source.initialize(replace(plugin_context(options), network=OnlyLocalhost()))
     try:
         with pytest.raises(Permanent, match=r"127\.0\.0\.1 is refused"):

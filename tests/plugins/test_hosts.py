@@ -13,12 +13,12 @@ from pymongo.uri_parser import parse_uri
 from redis.asyncio.connection import parse_url
 from yarl import URL
 
-from plugins.files.jsonl import JsonlCollector
-from plugins.hosts import InvalidHost, list_recipients, parse_hosts, refusal
+from collect_node.plugin.hosts import InvalidHost, list_recipients, parse_hosts, refusal
+from collect_node.plugin.options import InvalidOption, OptionErrors, decode
+from plugins.files.formats.jsonl import JsonlSource
 from plugins.http.sink import WebhookSink
-from plugins.http.source import HttpCollector
+from plugins.http.source import HttpSource
 from plugins.mongodb.connection import MongoOptions
-from plugins.options import InvalidOption, OptionErrors, decode
 from plugins.rabbitmq.connection import RabbitOptions
 from plugins.redis.connection import RedisOptions
 
@@ -47,12 +47,12 @@ def test_the_hosts_in_an_address(address: str, hosts: list[str]) -> None:
     ("plugin", "options", "hosts"),
     [
         (
-            HttpCollector,
+            HttpSource,
             {"url": "https://a.example.org/x", "auth": AUTH},
             ["a.example.org", "login.example.org"],
         ),
         (
-            HttpCollector,
+            HttpSource,
             {"url": "{parent.link}", "parent": {"url": "https://b.example.org/"}},
             ["b.example.org"],
         ),
@@ -174,11 +174,11 @@ def test_an_invalid_host_matches_no_binding_and_is_refused_by_each_plugin(host: 
         (RedisOptions, {"url": f"redis://{host}/0"}),
         (RabbitOptions, {"url": f"amqp://{host}/"}),
         (MongoOptions, {"url": f"mongodb://a.example.com,{host}/shop", "collection": "c"}),
-        (HttpCollector.Options, {"url": url}),
-        (HttpCollector.Options, {"url": "{parent.link}", "parent": {"url": url}}),
+        (HttpSource.Options, {"url": url}),
+        (HttpSource.Options, {"url": "{parent.link}", "parent": {"url": url}}),
         (WebhookSink.Options, {"url": "https://a.example.com/", "auth": {**AUTH, "token_url": url}}),
-        (JsonlCollector.Options, {"path": url}),
-        (JsonlCollector.Options, {"path": "s3://bucket/a", "s3": {"endpoint": url}}),
+        (JsonlSource.Options, {"path": url}),
+        (JsonlSource.Options, {"path": "s3://bucket/a", "s3": {"endpoint": url}}),
     ):
         with pytest.raises(OptionErrors, match=r"host|URL"):
             decode(kind, options)
@@ -189,7 +189,7 @@ def test_an_invalid_host_matches_no_binding_and_is_refused_by_each_plugin(host: 
 )
 def test_bucket_and_region_cannot_change_the_url_of_the_store(options: dict[str, Any]) -> None:
     with pytest.raises(OptionErrors, match=r"names no bucket|name of a region"):
-        decode(JsonlCollector.Options, options)
+        decode(JsonlSource.Options, options)
 
 
 @given(
@@ -220,12 +220,12 @@ def test_a_header_cannot_address_a_bound_secret_to_another_site(name: str) -> No
         return refusal("S", ["*.example.org"], list_recipients(plugin, decode(plugin.Options, options)))
 
     url, foreign = "https://a.example.org/", {name: "other.example.net"}
-    assert refuse(HttpCollector, url=url, headers={name: "b.example.org:443"}) is None
-    assert refuse(HttpCollector, url=url, headers=foreign)
-    assert refuse(HttpCollector, url=url, headers={name: "{now:x.test:80 }.example.org"})
-    assert refuse(HttpCollector, url=url, parent=[{"url": url, "headers": foreign}])
+    assert refuse(HttpSource, url=url, headers={name: "b.example.org:443"}) is None
+    assert refuse(HttpSource, url=url, headers=foreign)
+    assert refuse(HttpSource, url=url, headers={name: "{now:x.test:80 }.example.org"})
+    assert refuse(HttpSource, url=url, parent=[{"url": url, "headers": foreign}])
     assert refuse(WebhookSink, url=url, auth={**AUTH, "headers": foreign})
-    assert refuse(JsonlCollector, path=url, headers=foreign)
+    assert refuse(JsonlSource, path=url, headers=foreign)
 
 
 @pytest.mark.parametrize(
@@ -234,8 +234,8 @@ def test_a_header_cannot_address_a_bound_secret_to_another_site(name: str) -> No
 def test_a_header_cannot_smuggle_a_request(headers: dict[str, str]) -> None:
     url = "https://a.example.org/"
     for kind, options in (
-        (JsonlCollector.Options, {"path": url, "headers": headers}),
-        (HttpCollector.Options, {"url": url, "auth": {**AUTH, "headers": headers}}),
+        (JsonlSource.Options, {"path": url, "headers": headers}),
+        (HttpSource.Options, {"url": url, "auth": {**AUTH, "headers": headers}}),
     ):
         with pytest.raises(OptionErrors, match="headers"):
             decode(kind, options)

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
+from collect_node.plugin import Rejected
 from plugins import messages
-from plugins.api import Rejected
-from plugins.files.csv import CsvCollector
-from plugins.files.json_source import JsonCollector
-from plugins.files.jsonl import JsonlCollector
+from plugins.files.formats.csv import CsvSource
+from plugins.files.formats.json import JsonSource
+from plugins.files.formats.jsonl import JsonlSource
 from plugins.http import body
-from tests.plugins.materials import collected
+from tests.plugins.sample_data import collected
 
 KEPT = ["1e400", "-1.5E+309", "1e-400", "1.2345678e-320", "9007199254740993e0", "0e999", "1e22", "9" * 30]
 OUT_OF_RANGE = ["1e999999999", "1e-" + "9" * 30, "9" * 5000]
@@ -22,10 +22,10 @@ async def read_files(folder: Path, number: str) -> list[tuple[list[Any], int]]:
     """For each file format: the values that it reads from 1, the number and 2, and the count of dead letters."""
     objects = [f'{{"v": {value}}}' for value in (1, number, 2)]
     sources: list[tuple[Any, str, dict[str, Any]]] = [
-        (JsonCollector, f"[{','.join(objects)}]", {}),
-        (JsonCollector, "\n".join(objects), {}),
-        (JsonlCollector, "\n".join(objects), {}),
-        (CsvCollector, f"v\n1\n{number}\n2\n", {"types": {"v": "json"}}),
+        (JsonSource, f"[{','.join(objects)}]", {}),
+        (JsonSource, "\n".join(objects), {}),
+        (JsonlSource, "\n".join(objects), {}),
+        (CsvSource, f"v\n1\n{number}\n2\n", {"types": {"v": "json"}}),
     ]
     results = []
     for source, text, options in sources:
@@ -54,6 +54,6 @@ async def test_a_number_out_of_range_becomes_a_dead_letter(tmp_path: Path, numbe
 async def test_a_csv_column_with_a_type_is_not_rounded(tmp_path: Path, kind: Any) -> None:
     for number in ("1e400", "1e-400", "9007199254740993.0"):
         (tmp_path / "x").write_text(f"v\n{number}\n")
-        options = CsvCollector.Options(path="x", types={"v": kind})
-        _, records, rejected = await collected(CsvCollector, options, tmp_path)
+        options = CsvSource.Options(path="x", types={"v": kind})
+        _, records, rejected = await collected(CsvSource, options, tmp_path)
         assert rejected or records == [{"v": Decimal(number)}]

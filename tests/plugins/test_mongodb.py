@@ -16,7 +16,7 @@ from bson import Binary, Code, Decimal128, Int64, MinKey, ObjectId, Regex, Times
 from bson.datetime_ms import DatetimeMS
 from pymongo import MongoClient
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectError,
@@ -30,15 +30,15 @@ from plugins.api import (
     Since,
     SinkContext,
 )
+from collect_node.plugin.options import OptionErrors, decode
+from collect_node.plugin.testing import Target, check_sink, plugin_context
 from plugins.mongodb import staging
 from plugins.mongodb.changes import MongoChanges
 from plugins.mongodb.sink import MongoSink
-from plugins.mongodb.source import MongoCollector
+from plugins.mongodb.source import MongoSource
 from plugins.mongodb.values import as_position, from_position, records
 from plugins.net import NetworkRules
-from plugins.options import OptionErrors, decode
-from plugins.testing import Target, check_sink, plugin_context
-from tests.plugins.materials import full
+from tests.plugins.sample_data import full
 from tests.servers import run_mongodb
 
 pytestmark = pytest.mark.filterwarnings(
@@ -52,12 +52,12 @@ UUID = uuid.UUID(int=5)
 
 
 def context(**options: Any) -> PluginContext:
-    return plugin_context(MongoCollector.Options(**{"collection": "orders", **options}))
+    return plugin_context(MongoSource.Options(**{"collection": "orders", **options}))
 
 
 async def failure(given: PluginContext, request: CollectRequest | None = None) -> str:
     """The error that the request ends with, as `code: text`. None: only check the source."""
-    source = MongoCollector()
+    source = MongoSource()
     await source.initialize(given)
     with pytest.raises(CollectError) as caught:
         await (source.check() if request is None else run(source, request))
@@ -65,7 +65,7 @@ async def failure(given: PluginContext, request: CollectRequest | None = None) -
     return f"{caught.value.code}: {caught.value}"
 
 
-async def run(source: MongoCollector, request: CollectRequest) -> None:
+async def run(source: MongoSource, request: CollectRequest) -> None:
     for shard in await source.plan(request):
         async for _ in source.collect(CollectContext(request=request, shard=shard)):
             pass
@@ -86,7 +86,7 @@ async def run(source: MongoCollector, request: CollectRequest) -> None:
 )
 def test_a_wrong_url(url: str, problem: str) -> None:
     with pytest.raises(OptionErrors) as caught:
-        decode(MongoCollector.Options, {"url": url, "collection": "orders"})
+        decode(MongoSource.Options, {"url": url, "collection": "orders"})
     assert str(caught.value) == problem
 
 
@@ -119,7 +119,7 @@ async def test_a_refused_login(tmp_path: Path) -> None:
     with run_mongodb(tmp_path, "--auth", standalone=True) as url:
         server = url.removeprefix("mongodb://")
         named = f"mongodb://ann@{server}/shop?authSource=admin"
-        source = MongoCollector()
+        source = MongoSource()
         await source.initialize(context(url=named, password="right"))
         await source.check()
         await source.shutdown()
@@ -137,7 +137,7 @@ async def test_discover(mongodb: str) -> None:
         client.found.people.insert_many([{"_id": ID, "name": None}, {"name": "Ann", "born": DAY}])
         client.found.empty.insert_one({"_id": 1})
         client.found.empty.delete_one({"_id": 1})
-    source = MongoCollector()
+    source = MongoSource()
     await source.initialize(context(url=f"{mongodb}/found"))
     empty, people = await source.discover()
     await source.shutdown()

@@ -3,8 +3,17 @@ from typing import Literal
 import msgspec
 import pytest
 
-from plugins.api import Retryable
-from plugins.options import InvalidOption, MaybeSecret, OptionErrors, Secret, decode, resolve, schema, secrets
+from collect_node.plugin import Retryable
+from collect_node.plugin.options import (
+    InvalidOption,
+    MaybeSecret,
+    OptionErrors,
+    Secret,
+    decode,
+    resolve,
+    schema,
+    secrets,
+)
 
 CANARY = "canary-8f2e"
 

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plugins import ordering
-from plugins.ordering import High, after, canonical, highest, parse, predicate, steps
+from collect_node.plugin import ordering
+from collect_node.plugin.ordering import High, after, canonical, highest, parse, predicate, steps
 
 INSTANTS = st.datetimes(
     min_value=dt.datetime(1900, 1, 2),  # noqa: DTZ001 -- hypothesis adds the zone

@@ -7,21 +7,29 @@ from typing import Any
 import msgspec
 import pytest
 
-from plugins.api import Batch, CollectContext, CollectError, Permanent, RecordError, ShardPlan, SinkContext
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    CollectError,
+    Permanent,
+    RecordError,
+    ShardPlan,
+    SinkContext,
+)
+from collect_node.plugin.testing import plugin_context
 from plugins.net import NetworkRules
 from plugins.rabbitmq.sink import RabbitSink
-from plugins.rabbitmq.source import RabbitCollector
-from plugins.testing import plugin_context
-from tests.plugins.materials import full
+from plugins.rabbitmq.source import RabbitSource
 from tests.plugins.queues import Queue
+from tests.plugins.sample_data import full
 
 CONTEXT = CollectContext(request=full(mode="incremental"), shard=ShardPlan(key="0"))
 
 
 async def taken(queue: Queue, **options: Any) -> list[Batch]:
-    source = RabbitCollector()
+    source = RabbitSource()
     given = {"url": queue.url, "queue": queue.name, "idle": 0.3, **options}
-    await source.initialize(plugin_context(RabbitCollector.Options(**given)))
+    await source.initialize(plugin_context(RabbitSource.Options(**given)))
     try:
         return [batch async for batch in source.collect(CONTEXT)]
     finally:
@@ -30,8 +38,8 @@ async def taken(queue: Queue, **options: Any) -> list[Batch]:
 
 async def failure(url: str, **options: Any) -> str:
     """The error that a check of the source ends with, as `code: text`."""
-    source = RabbitCollector()
-    context = plugin_context(RabbitCollector.Options(**{"url": url, "queue": "none", **options}))
+    source = RabbitSource()
+    context = plugin_context(RabbitSource.Options(**{"url": url, "queue": "none", **options}))
     await source.initialize(context)
     with pytest.raises(CollectError) as caught:
         await source.check()
@@ -47,8 +55,8 @@ async def test_a_missing_virtual_host(rabbitmq: str) -> None:
 
 
 async def test_the_network_rules_count(rabbitmq: str) -> None:
-    source = RabbitCollector()
-    context = plugin_context(RabbitCollector.Options(url=rabbitmq, queue="none"))
+    source = RabbitSource()
+    context = plugin_context(RabbitSource.Options(url=rabbitmq, queue="none"))
     await source.initialize(msgspec.structs.replace(context, network=NetworkRules()))
     with pytest.raises(Permanent, match="which is loopback"):
         await source.check()
@@ -78,9 +86,9 @@ async def test_a_limit_ends_the_run_and_the_rest_stays(rabbitmq: str) -> None:
 async def test_a_deleted_queue_ends_the_run_with_an_error(rabbitmq: str) -> None:
     queue = Queue(rabbitmq)
     await queue.put([{"id": 1}])
-    source = RabbitCollector()
+    source = RabbitSource()
     await source.initialize(
-        plugin_context(RabbitCollector.Options(url=rabbitmq, queue=queue.name, idle="never"))
+        plugin_context(RabbitSource.Options(url=rabbitmq, queue=queue.name, idle="never"))
     )
     batches = source.collect(CONTEXT)
     await anext(batches)

@@ -10,7 +10,7 @@ import pytest
 from redis import Redis
 from redis.asyncio import Connection
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectError,
@@ -20,15 +20,15 @@ from plugins.api import (
     Since,
     SinkContext,
 )
+from collect_node.plugin.options import OptionErrors, decode
+from collect_node.plugin.testing import plugin_context
 from plugins.net import NetworkRules
-from plugins.options import OptionErrors, decode
-from plugins.redis.connection import RedisSource
-from plugins.redis.keys import RedisCollector
+from plugins.redis.connection import RedisBaseSource
+from plugins.redis.keys import RedisSource
 from plugins.redis.lists import RedisList
 from plugins.redis.sink import RedisSink
 from plugins.redis.streams import RedisStream
-from plugins.testing import plugin_context
-from tests.plugins.materials import full
+from tests.plugins.sample_data import full
 from tests.servers import run_redis
 
 
@@ -41,10 +41,10 @@ def client(redis: str) -> Iterator[Any]:
 
 
 async def collected(
-    kind: type[RedisSource], url: str, since: Since | None = None, **options: Any
+    kind: type[RedisBaseSource], url: str, since: Since | None = None, **options: Any
 ) -> list[Batch]:
     source: Any = kind()
-    idle = {} if kind is RedisCollector else {"idle": 0.1}
+    idle = {} if kind is RedisSource else {"idle": 0.1}
     given = source.Options(**{"url": f"{url}/5", **idle, **options})
     await source.initialize(plugin_context(given))
     context = CollectContext(request=full(since=since), shard=ShardPlan(key="0"))
@@ -95,7 +95,7 @@ async def test_values_of_all_types(redis: str, client: Any) -> None:
     client.sadd("set", "b", "a")
     client.zadd("zset", {"b": 2, "a": 1.5})
     client.xadd("stream", {"a": 1})
-    batches = await collected(RedisCollector, redis)
+    batches = await collected(RedisSource, redis)
     found = {record.pop("_key"): record for batch in batches for record in batch.records}
     assert found == {
         "hash": {"a": "1", "b": "/wA="},
@@ -110,7 +110,7 @@ async def test_values_of_all_types(redis: str, client: Any) -> None:
 
 async def test_strings_that_hold_json(redis: str, client: Any) -> None:
     client.mset({"good": '{"id": 1}', "bad": "{", "empty": ""})
-    batches = await collected(RedisCollector, redis, json=True)
+    batches = await collected(RedisSource, redis, json=True)
     assert [record for batch in batches for record in batch.records] == [{"_key": "good", "id": 1}]
     assert sorted(str(one.raw) for batch in batches for one in batch.rejected) == ["", "{"]
 
@@ -187,7 +187,7 @@ async def test_a_commit_is_due_before_the_memory_is_full() -> None:
 
 @pytest.mark.parametrize(("kind", "command"), [(RedisStream, b"XREAD"), (RedisList, b"BLMOVE")])
 async def test_an_idle_source_ends_if_it_is_cancelled_while_it_sends(
-    redis: str, client: Any, monkeypatch: pytest.MonkeyPatch, kind: type[RedisSource], command: bytes
+    redis: str, client: Any, monkeypatch: pytest.MonkeyPatch, kind: type[RedisBaseSource], command: bytes
 ) -> None:
     send = Connection._send_packed_command
 

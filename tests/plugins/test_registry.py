@@ -4,8 +4,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from plugins.api import Permanent
-from plugins.bench import BenchCollector, DiscardSink
+from collect_node.plugin import Permanent
+from plugins.bench import BenchSource, DiscardSink
 from plugins.registry import Registry, UnknownPlugin, fault_of
 
 
@@ -19,9 +19,9 @@ def points(folder: Path, **entries: str) -> list[importlib.metadata.EntryPoint]:
 def test_empty_and_by_hand() -> None:
     registry = Registry()
     assert registry.names("collector") == []
-    registry.add("collector", "bench", BenchCollector)
+    registry.add("collector", "bench", BenchSource)
     registry.add("sink", "discard", DiscardSink)
-    assert registry.collector("bench") is BenchCollector
+    assert registry.collector("bench") is BenchSource
     assert registry.sink("discard") is DiscardSink
     assert registry.find("sink", "bench") is None
     with pytest.raises(UnknownPlugin, match="did you mean bench") as caught:
@@ -29,7 +29,7 @@ def test_empty_and_by_hand() -> None:
     assert caught.value.suggestion == "bench"
     assert isinstance(caught.value, Permanent)
     with pytest.raises(ValueError, match="lacks open, write, commit, publish"):
-        registry.add("sink", "wrong", BenchCollector)
+        registry.add("sink", "wrong", BenchSource)
 
 
 def test_installed_plugins_work() -> None:
@@ -57,13 +57,13 @@ def test_a_broken_plugin_is_reported_and_the_others_go_on(
     registry = Registry.installed(
         points(
             tmp_path,
-            bench="plugins.bench:BenchCollector",
+            bench="plugins.bench:BenchSource",
             gone="no_such_module:Thing",
             exits="broken_at_import:Thing",
             shapeless="pathlib:Path",
         )
     )
-    assert registry.collector("bench") is BenchCollector
+    assert registry.collector("bench") is BenchSource
     reasons = {info.name: info.error for info in registry.broken()}
     assert set(reasons) == {"gone", "exits", "shapeless"}
     assert "no_such_module" in str(reasons["gone"])
@@ -74,9 +74,9 @@ def test_a_broken_plugin_is_reported_and_the_others_go_on(
 
 
 def test_a_name_is_taken_once(tmp_path: Path) -> None:
-    twice = points(tmp_path, bench="plugins.bench:BenchCollector") * 2
+    twice = points(tmp_path, bench="plugins.bench:BenchSource") * 2
     registry = Registry.installed(twice)
-    assert registry.collector("bench") is BenchCollector
+    assert registry.collector("bench") is BenchSource
     assert ["taken" in str(info.error) for info in registry.broken()] == [True]
 
 
@@ -84,7 +84,7 @@ def test_options_must_forbid_unknown_fields() -> None:
     class Loose(msgspec.Struct):
         a: int = 0
 
-    class Plugin(BenchCollector):
+    class Plugin(BenchSource):
         Options = Loose  # type: ignore[assignment]
 
     assert "forbid_unknown_fields" in str(fault_of("collector", Plugin))

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from plugins.api import Batch, RecordError, SinkContext
-from plugins.files.csv import CsvSink
-from plugins.files.jsonl import JsonlSink
+from collect_node.plugin import Batch, RecordError, SinkContext
+from plugins.files.formats.csv import CsvSink
+from plugins.files.formats.jsonl import JsonlSink
 from plugins.sql.sink import SqlSink
-from tests.plugins.test_file_sinks import made as file_sink
-from tests.plugins.test_sqlite_sink import made as sqlite_sink
+from tests.plugins.files.test_file_sinks import made as file_sink
+from tests.plugins.sql.test_sqlite_sink import made as sqlite_sink
 
 GOOD = {"id": 1}
 

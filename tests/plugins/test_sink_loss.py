@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from plugins.api import Batch, Permanent, Retryable, RunSummary, Sink, SinkContext
-from plugins.files.jsonl import JsonlSink
-from plugins.files.store import FolderStore
+from collect_node.plugin import Batch, Permanent, Retryable, RunSummary, Sink, SinkContext
+from collect_node.plugin.testing import FolderRoots, made_up, multiset, plugin_context
+from plugins.files.formats.jsonl import JsonlSink
+from plugins.files.stores.store import FolderStore
 from plugins.sql.sink import SqlSink
-from plugins.testing import FolderRoots, made_up, multiset, plugin_context
-from tests.plugins.materials import jsonl_stored, table_stored
+from tests.plugins.sample_data import jsonl_stored, table_stored
 
 RUN = "2026-01-01T00:00:00Z"
 ROWS = made_up(30)

@@ -6,12 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from plugins import tree
-from plugins.api import Permanent
-from plugins.files.store import FolderStore
+from collect_node.plugin import Permanent, tree
+from collect_node.plugin.testing import FolderRoots
+from collect_node.plugin.tree import Outside, Tree
+from plugins.files.stores.store import FolderStore
 from plugins.sql.sqlite import Sqlite
-from plugins.testing import FolderRoots
-from plugins.tree import Outside, Tree
 
 
 @pytest.fixture

@@ -14,9 +14,9 @@ from aiohttp import web
 from bson import Decimal128, ObjectId
 from pymongo import MongoClient
 
-from plugins.api import PluginContext
-from plugins.http.source import HttpCollector
-from plugins.mongodb.source import MongoCollector
+from collect_node.plugin import PluginContext
+from plugins.http.source import HttpSource
+from plugins.mongodb.source import MongoSource
 from tests.plugins.copies import Copy
 from tests.plugins.http_server import serving
 
@@ -72,8 +72,8 @@ async def test_mongodb_catches_up_with_a_writer(
 
         for _ in range(existing):
             write()
-        options = MongoCollector.Options(url=f"{mongodb}/bounds", collection=name)
-        copy = Copy(MongoCollector, options, tmp_path, "copy", keyed=keyed, chance=chance)
+        options = MongoSource.Options(url=f"{mongodb}/bounds", collection=name)
+        copy = Copy(MongoSource, options, tmp_path, "copy", keyed=keyed, chance=chance)
         copy.between = write_twice
         for _ in range(2):
             await copy.run("at")
@@ -109,7 +109,7 @@ async def test_a_change_on_a_later_page_does_not_hide_one_on_an_earlier_page(
         api.handler = answer
         prepared = await api.collector(params={"offset": "{offset}"})
 
-        class Source(HttpCollector):
+        class Source(HttpSource):
             async def initialize(self, context: PluginContext) -> None:
                 await super().initialize(msgspec.structs.replace(prepared._context, clock=read_clock))
 

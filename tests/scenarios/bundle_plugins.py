@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,

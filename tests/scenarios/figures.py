@@ -19,9 +19,9 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from collect_node.client.client import Client
+from collect_node.schema.tasks import BatchAnswer, Shard
 from node.cli.bench_tasks import line
-from node.client.client import Client
-from node.schema import BatchAnswer, Shard
 from tests.bench.rates import table
 from tests.scenarios.load import lay
 from tests.scenarios.mesh import Mesh, Node, Place, shards, submit, until

@@ -23,8 +23,8 @@ from typing import Any, Self
 
 import msgspec
 
-from node.client.client import Client, ProblemError, Unreachable
-from node.schema import TERMINAL
+from collect_node.client.client import Client, ProblemError, Unreachable
+from collect_node.schema.tasks import TERMINAL
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, Node, finished, until
 

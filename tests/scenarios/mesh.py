@@ -19,9 +19,10 @@ from typing import IO, NamedTuple, Self, TypeVar
 
 import psutil
 
+from collect_node.client.client import Client, ProblemError, Unreachable
+from collect_node.schema.cluster import Cluster
+from collect_node.schema.tasks import TERMINAL, Shard, Task
 from node.address import shifted
-from node.client.client import Client, ProblemError, Unreachable
-from node.schema import TERMINAL, Cluster, Shard, Task
 from node.security.join_tokens import JoinToken
 from node.security.keys import load_cluster_key
 from tests.ports import free_ports

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from node.client.alerts import Silence
-from node.client.client import encode
+from collect_node.client.client import encode
+from collect_node.schema.alerts import Silence
 from tests.node.services.alerts.inbox import configure, firing, listening
 from tests.scenarios.mesh import PATIENT, Mesh
 

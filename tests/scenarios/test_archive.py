@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.client.client import Client, ProblemError
+from collect_node.client.client import Client, ProblemError
 from tests.scenarios.mesh import Mesh, Node, finished, look, submit, until
 from tests.scenarios.test_verify import file_task, rows, verify
 

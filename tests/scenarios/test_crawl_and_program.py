@@ -9,7 +9,7 @@ import psutil
 import pytest
 from aiohttp import web
 
-from node.client.client import ProblemError
+from collect_node.client.client import ProblemError
 from tests.plugins.http_server import serving
 from tests.plugins.test_bridges import has_ended
 from tests.scenarios.mesh import Mesh, finished, submit, until, written

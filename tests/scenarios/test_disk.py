@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from node.client.client import Client, ProblemError
-from node.schema import Task
+from collect_node.client.client import Client, ProblemError
+from collect_node.schema.tasks import Task
 from tests.scenarios import ledgers
 from tests.scenarios.mesh import Mesh, cluster, look, submit, until
 from tests.scenarios.rights import mounted, needs_mounts

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from node.schema import Node as Seen
+from collect_node.schema.cluster import Node as Seen
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, Node, cluster, finished, holders, look, submit, until, written
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.client.client import Client
+from collect_node.client.client import Client
 from tests.scenarios.mesh import PATIENT, Mesh, submit
 
 pytestmark = pytest.mark.processes

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from node.client.client import ProblemError
-from node.schema import Lock
+from collect_node.client.client import ProblemError
+from collect_node.schema.cluster import Lock
 from tests.scenarios.mesh import Mesh, Node, until
 
 pytestmark = pytest.mark.processes

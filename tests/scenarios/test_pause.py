@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from node.client.client import ProblemError
+from collect_node.client.client import ProblemError
+from collect_node.schema.tasks import TERMINAL
 from node.core.quorum.quorum import LeaseConfig
-from node.schema import TERMINAL
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, Node, finished, look, submit, until, written
 from tests.scenarios.test_locks import voting

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.client.client import Client
+from collect_node.client.client import Client
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, Place, finished, shards, submit
 from tests.scenarios.rights import needs_mounts

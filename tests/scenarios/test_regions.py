@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from node.schema import Task
-from plugins.files.sink import MANIFEST
+from collect_node.schema.tasks import Task
+from plugins.files.writing.sink import MANIFEST
 from tests.scenarios.mesh import (
     Node,
     Place,

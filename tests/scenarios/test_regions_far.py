@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from node.schema import Task
+from collect_node.schema.tasks import Task
 from tests.scenarios.mesh import Node, cluster, finished, submit, until
 from tests.scenarios.rights import needs_networks
 from tests.scenarios.test_regions import REGIONS, ROWS, RegionMesh, lay, slow, unnamed

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from collect_node.client.client import Client
+from collect_node.schema.backup import BackupStatus
 from node.backup.objects import new_keys
-from node.backup.schema import BackupStatus
 from node.cli.app import run
 from node.cli.failures import OK, PARTLY
-from node.client.client import Client
 from node.clock import wall_ms
 from node.core.task_view import instant
 from tests.node.running import RunningNode, over, ready

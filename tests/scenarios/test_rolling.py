@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.client.client import ProblemError
+from collect_node.client.client import ProblemError
 from tests.scenarios import flights
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import PATIENT, Mesh, Node, cluster, finished, holders, look, submit, until, written

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from node.client.client import ProblemError
-from node.schema import Node as Seen
+from collect_node.client.client import ProblemError
+from collect_node.schema.cluster import Node as Seen
 from tests.scenarios.mesh import Mesh, Node, cluster, until
 
 COLLECT = Path(sys.executable).with_name("collect")

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from node.client.client import Client, ProblemError, encode
-from node.client.settings import SettingList, SettingRevision
+from collect_node.client.client import Client, ProblemError, encode
+from collect_node.schema.cluster import SettingList, SettingRevision
 from tests.scenarios.mesh import until
 from tests.scenarios.net import NetMesh
 from tests.scenarios.rights import needs_networks

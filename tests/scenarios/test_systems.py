@@ -18,8 +18,8 @@ from pymongo import MongoClient
 from tests.plugins.buckets import Files, bucket
 from tests.plugins.databases import Base, mysql, postgres
 from tests.plugins.http_server import serving
-from tests.plugins.materials import table_stored
 from tests.plugins.queues import Queue
+from tests.plugins.sample_data import table_stored
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, Node, finished, shards, submit, until, written
 

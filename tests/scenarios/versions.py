@@ -8,7 +8,7 @@ from gossip.versions import PROTOCOL
 from tests.scenarios.mesh import Node
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ("gossip", "node", "plugins", "sharding", "state", "tui")
+PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "tui")
 
 
 def later_version(folder: Path) -> Path:

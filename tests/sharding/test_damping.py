@@ -6,7 +6,7 @@ from gossip.identity import NodeId
 from gossip.member import Member, State
 from sharding.ids import parse
 from sharding.ownership import FLAPPING, WINDOW, Damping, OwnershipConfig
-from tests.node.core.desk import Desk, member, settle, spec
+from tests.node.core.harness import Desk, member, settle, spec
 
 A = NodeId("a")
 

@@ -3,15 +3,15 @@
 import msgspec
 import pytest
 
+from collect_node.schema.spec import PlacementSpec
 from gossip.identity import NodeId
 from gossip.member import Member, State
 from node.core.protocol.messages import NodeFacts
 from node.core.scheduling.eligibility import Needs, refusals
-from node.schema import PlacementSpec
 from sharding.ownership import NO_TOKEN, Ownership, OwnershipConfig, Regions
 from sharding.placement import Candidate, Placement
 from sharding.slots import slot_in
-from tests.node.core.desk import member
+from tests.node.core.harness import member
 
 EU, US, AP = ("e1", "e2"), ("u1", "u2"), ("a1",)
 TAKEOVER = 60.0

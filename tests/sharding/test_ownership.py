@@ -11,7 +11,7 @@ from sharding.placement import Candidate, Placement
 from state.envelope import writer_of
 from state.facts import StewardClaim, key_of
 from state.ledger import Ledger
-from tests.node.core.desk import Desk, member
+from tests.node.core.harness import Desk, member
 
 CONFIG = OwnershipConfig(takeover_delay=2.0, stable_after=10.0)
 NAMES = ["a", "b", "c"]

@@ -1,6 +1,7 @@
 """`make sim-day`: how many submits a mesh of three answers in a simulated day of faults. Exit 1 below 99.99 %.
 
-The cores, their gossip and their replication are real. The client is a model of `node.client.connection` with its
+The cores, their gossip and their replication are real. The client is a model of `collect_node.client.connection` with
+its
 pauses: it reaches all nodes, and asks one after the other with the same key. No request is left out of the count.
 """
 
@@ -8,8 +9,8 @@ import sys
 from functools import partial
 from typing import NamedTuple
 
+from collect_node.client.connection import ROUNDS, TIMEOUT, pause_after
 from gossip.config import SwimConfig
-from node.client.connection import ROUNDS, TIMEOUT, pause_after
 from node.core.user_facts import group
 from sharding.slots import LOCAL
 from tests.sim import faults

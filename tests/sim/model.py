@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from collect_node.plugin import ShardPlan
 from node.core.protocol.jobs import Bundle, BundleReport, Counts, Job, JobKey, Jobs, Report
-from plugins.api import ShardPlan
 from sharding.ownership import Token
 from tests.sim import secrecy
 from tests.sim.clock import Clock

@@ -4,6 +4,7 @@ import copy
 from collections.abc import Callable
 from typing import Any
 
+from collect_node.plugin import ordering
 from gossip.member import State
 from node.core import user_facts
 from node.core.protocol.jobs import Counts
@@ -18,7 +19,6 @@ from node.core.scheduling.steward import Steward
 from node.core.scheduling.task import LiveTask
 from node.execution import job as failures
 from node.services.tasks.read import TaskReads
-from plugins import ordering
 from sharding import ownership
 from sharding.ownership import Ownership, Token
 from sharding.slots import group_digest

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from collect_node.plugin import Retryable
 from node.core.task_view import TaskReader
 from node.execution.job import failure
 from node.execution.secrets import PREFIX, Secrets
-from plugins.api import Retryable
 from sharding.ids import parse
 from state.storage.archive import unpacked
 from tests.sim.disk import Content

@@ -25,13 +25,13 @@ from sharding.slots import LOCAL, slot_in
 from state import merge
 from tests.sim import checkers, coverage, faults, secrecy, tenants
 from tests.sim.clock import Clock
-from tests.sim.commons import SimCommons
 from tests.sim.disk import Name
 from tests.sim.model import ModelSink, decoded
 from tests.sim.network import Network
 from tests.sim.node import SimNode
 from tests.sim.schedules import Schedules
 from tests.sim.sessions import Sessions
+from tests.sim.shared_records import SimCommons
 from tests.sim.watch import Watch
 from tests.sim.workload import Submitted, Workload
 

@@ -2,7 +2,8 @@
 
 from typing import Any
 
-from node.schema import Cluster, Node, Records, Run, Shard, Task
+from collect_node.schema.cluster import Cluster, Node
+from collect_node.schema.tasks import Records, Run, Shard, Task
 from tui.view import Snapshot
 
 

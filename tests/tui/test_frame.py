@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import pytest
 from rich.console import Console
 
-from node.schema import Band, Forecast, Records, Run
+from collect_node.schema.tasks import Band, Forecast, Records, Run
 from tests.tui.shapes import cluster, node, shard, snapshot, task
 from tui.frame import frame
 from tui.view import Control, Looking, Page, Snapshot, Tab

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from node.client.client import Client
+from collect_node.client.client import Client
 from node.service import Service
 from node.services import SERVICES
 from tests.node.running import RunningNode, over, ready

@@ -2,7 +2,7 @@
 
 import pytest
 
-from node.schema import MeshHealth
+from collect_node.schema.cluster import MeshHealth
 from tests.tui.shapes import cluster, node, shard, snapshot, task
 from tui import view
 from tui.view import Looking, Snapshot

@@ -6,9 +6,16 @@ from typing import Annotated
 
 import msgspec
 
-from plugins import ordering
-from plugins.api import Batch, CollectContext, CollectRequest, Permanent, PluginContext, ShardPlan
-from plugins.options import InvalidOption, about
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    CollectRequest,
+    Permanent,
+    PluginContext,
+    ShardPlan,
+    ordering,
+)
+from collect_node.plugin.options import InvalidOption, about
 
 DAY = dt.timedelta(days=1)
 
@@ -24,7 +31,7 @@ class DatesOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             raise InvalidOption("last", "is before first", allowed=f"{self.first} or later")
 
 
-class DatesCollector:
+class DatesSource:
     """A record for each day: date, weekday, day of the year."""
 
     modes = frozenset({"full", "range"})

@@ -4,8 +4,8 @@ from typing import Annotated
 
 import msgspec
 
-from plugins.api import Batch, PluginContext, Record, RecordError
-from plugins.options import about
+from collect_node.plugin import Batch, PluginContext, Record, RecordError
+from collect_node.plugin.options import about
 
 
 class PickOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

@@ -11,8 +11,8 @@ tests/node/core/forecast/test_baseline.py measures the constants on real volumes
 import math
 from statistics import median
 
+from collect_node.schema.tasks import Band
 from node.core.forecast.prediction import ERRORS, band, unscaled
-from node.schema import Band
 
 Season = tuple[int, ...]
 """(hour, weekday), or () for a task without seasons. Each prefix is a wider season."""

@@ -4,10 +4,11 @@ import datetime as dt
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from collect_node.schema.spec import TaskSpec
+from collect_node.schema.tasks import Anomaly, Band
 from node.core.forecast.baseline import Baseline, Season
 from node.core.forecast.prediction import MovingAverage
 from node.core.forecast.streams import MOST_STREAMS, Schemas
-from node.schema import Anomaly, Band, TaskSpec
 from node.spec.effective import Effective
 from node.spec.schedule import next_instant, zone
 from node.spec.units import duration_text

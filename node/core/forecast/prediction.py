@@ -7,7 +7,7 @@ import math
 from collections.abc import Sequence
 from statistics import quantiles
 
-from node.schema import Band
+from collect_node.schema.tasks import Band
 
 ERRORS = 56
 """Errors that are remembered. More make the band steadier, and slower to follow a change."""

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from node.schema import Anomaly
+from collect_node.schema.tasks import Anomaly
 from state.facts import StreamProfile
 
 SAMPLE = 20

@@ -5,5 +5,5 @@
 - `leases`: questions and answers about majority leases, and what a voter stores
 - `effects`: what the core asks the runtime to do
 
-May import `sharding`, `state.replication.messages` and `plugins.api`.
+May import `sharding`, `state.replication.messages` and `collect_node.plugin`.
 """

@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
-from node.schema import TenantPolicy
-from plugins.api import Range, ShardPlan, Since, Token
+from collect_node.plugin import Range, ShardPlan, Since, Token
+from collect_node.schema.access import TenantPolicy
 from state.facts import Drops, Fields, Spent, StreamProfile
 
 UNLEASED = ("try", "erase")

@@ -39,7 +39,8 @@ class NodeFacts(Message, frozen=True, array_like=True, tag="Facts"):
     """Any node -> any node, at first contact and on change: what this node offers, for eligibility and display.
 
     `holds`: the regions whose tasks it stores. `roots`: name -> (shared, fingerprint). `plugins`: "kind:name" ->
-    version. `load`: see `node.schema.Node.load`. `bindings`: secret -> the only hosts that it may go to.
+    version. `load`: see `collect_node.schema.cluster.Node.load`. `bindings`: secret -> the only hosts that it may go
+    to.
     `root_errors`: root -> why the node cannot use it.
     """
 

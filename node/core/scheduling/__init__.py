@@ -21,7 +21,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `executor`: which leased jobs this node runs
 
 `sharding.ownership` decides which node is the steward of a slot and which regions are dead.
-May import `gossip`, `sharding`, `state`, `plugins`, `node.schema`, `node.spec`, `node.core.protocol` and
+May import `gossip`, `sharding`, `state`, `plugins`, `collect_node.schema`, `node.spec`, `node.core.protocol` and
 `node.core.quorum`.
 
 Runs

@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 
+from collect_node.schema.spec import PlacementSpec
 from gossip.identity import NodeId
 from node.core.protocol.messages import NodeFacts
-from node.schema import PlacementSpec
 
 PROGRAM = "program:"
 """A node offers each program of `[exec]` like a plugin of this kind."""

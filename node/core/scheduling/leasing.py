@@ -2,6 +2,7 @@
 
 import msgspec
 
+from collect_node.schema.tasks import NO_NODE
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.jobs import Bundle, Job, JobKey, Jobs
@@ -16,7 +17,6 @@ from node.core.scheduling.run_start import job_of, prepare
 from node.core.scheduling.speeds import Speeds
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, WorkKey, needs_of
-from node.schema import NO_NODE
 from node.spec import effective
 from sharding.ids import TaskId, ids_in, parse
 from sharding.ownership import Token

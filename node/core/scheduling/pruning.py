@@ -8,9 +8,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from collect_node.plugin import ordering
 from node.core.forecast.past_runs import GOOD, samples_of
 from node.core.scheduling.task import LiveTask
-from plugins import ordering
 from state import coverage, merge, pieces
 from state.entries import TaskFacts
 from state.envelope import Writer

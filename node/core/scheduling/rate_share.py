@@ -8,7 +8,7 @@ A job carries its share when it is leased. If the limit changes or a shard ends,
 4. `Gcra.pace` in `node.execution.plugin_context` changes the interval at which the shard may read.
 """
 
-from node.schema import Limits
+from collect_node.schema.spec import Limits
 
 MAX_CONCURRENT_LIMITED = 8
 """Shards that run at once if a task has a rate limit but no concurrency limit. Each gets an equal share."""

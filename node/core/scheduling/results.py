@@ -6,6 +6,8 @@ from collections import Counter
 
 import msgspec
 
+from collect_node.plugin.ordering import cursor_after, later
+from collect_node.schema.spec import Retry
 from gossip.identity import NodeId
 from node.core.forecast import streams
 from node.core.protocol import messages
@@ -20,8 +22,6 @@ from node.core.scheduling.run_counters import RunCounters
 from node.core.scheduling.run_start import cursor_of
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, WorkKey
-from node.schema import Retry
-from plugins.ordering import cursor_after, later
 from sharding.ids import parse, places_of
 from state import facts as model
 from state import merge

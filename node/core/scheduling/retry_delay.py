@@ -2,7 +2,7 @@
 
 import random
 
-from node.schema import Retry
+from collect_node.schema.spec import Retry
 
 
 def retry_delay(

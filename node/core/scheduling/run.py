@@ -5,12 +5,12 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Collection, Iterable
 from typing import Any
 
+from collect_node.plugin import Since
 from gossip.identity import NodeId
 from node.core.forecast.streams import storable
 from node.core.protocol.jobs import JobKey, missing_cursor, unusable
 from node.core.scheduling.pace import Pace
 from node.spec.effective import Effective
-from plugins.api import Since
 from sharding.ownership import Token
 from state import facts as model
 from state import merge

@@ -4,6 +4,8 @@ from typing import Any
 
 from msgspec import json, structs
 
+from collect_node.plugin import Range, ShardPlan, ordering
+from collect_node.schema.spec import RangeSpec
 from node.core.forecast.past_runs import GOOD
 from node.core.protocol.jobs import Job, position_digest
 from node.core.scheduling.dead_letters import left, passed, records
@@ -12,10 +14,7 @@ from node.core.scheduling.quarantine import inherited_crashes
 from node.core.scheduling.run import ADDING, LiveRun, LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
-from node.schema import RangeSpec
 from node.spec.effective import Effective, lower_bound, wanted_ranges
-from plugins import ordering
-from plugins.api import Range, ShardPlan
 from sharding.ownership import Token
 from state import merge
 from state.coverage import gaps

@@ -5,19 +5,19 @@ import random
 from collections.abc import Callable, Iterator
 from itertools import chain
 
+from collect_node.schema.spec import Retry
 from gossip.identity import NodeId
 from gossip.versions import OLDEST
 from node.core.protocol.effects import Effect, Notice
 from node.core.scheduling.queue import Backlog, BulkGroup, Item
 from node.core.scheduling.task import LiveTask, TaskIndex, WorkKey
-from node.schema import Retry
 from sharding.ids import TaskId
 from sharding.ownership import Ownership, Token, next_token
 from state import facts as model
 from state import pieces
 from state.facts import FIRST_RUN, Fact
 from state.merge import Request
-from state.replication.behind import CatchUp
+from state.replication.lag import CatchUp
 from state.replication.replicator import Replicator
 
 KEEP_RUNS = 200

@@ -7,6 +7,8 @@ import heapq
 import math
 from collections.abc import Iterable, Iterator
 
+from collect_node.plugin import ordering
+from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from node.core.forecast.past_runs import PastRuns
 from node.core.protocol.jobs import JobKey
@@ -14,10 +16,8 @@ from node.core.scheduling.eligibility import PROGRAM, Needs, secrets_in
 from node.core.scheduling.rate_share import concurrent, rate_share
 from node.core.scheduling.run import LiveRun, LiveShard
 from node.core.scheduling.speeds import Speeds
-from node.schema import TaskSpec
 from node.spec.effective import Effective, program_of
 from node.spec.schedule import instant_name, next_instant, start_delay
-from plugins import ordering
 from sharding.ids import TaskId
 from state import merge
 from state.entries import Batch, TaskFacts

@@ -4,12 +4,12 @@ from functools import partial
 
 from aiohttp import web
 
+from collect_node.schema.access import CreatedAccessToken, LoginCode, LoginOffer, LoginStart
+from collect_node.schema.tasks import Problem
 from node.api.request import check_parameters, read_table
 from node.api.response import json_answer
 from node.api.route import CALLER, Caller, Parameter, Route, part
-from node.client.login import LoginCode, LoginOffer, LoginStart
 from node.runtime.settings import MeshSettings
-from node.schema import CreatedAccessToken, Problem
 from node.services.access.oidc import PROVIDER, Oidc
 from node.services.access.tokens import Tokens
 

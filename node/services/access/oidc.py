@@ -19,12 +19,12 @@ import msgspec
 from structlog import get_logger
 from yarl import URL
 
+from collect_node.schema.access import LoginCode, LoginStart, Role
+from collect_node.schema.spec import Name, Seconds
 from node.address import is_loopback
-from node.client.login import LoginCode, LoginStart
 from node.config.setting import Setting
 from node.problems import Refused, refuse
 from node.runtime.settings import MeshSettings
-from node.schema import Name, Role, Seconds
 from node.spec.model import Section
 
 T = TypeVar("T")

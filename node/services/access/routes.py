@@ -5,12 +5,13 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta
 
+from collect_node.schema.access import AccessToken, CreatedAccessToken, Role
+from collect_node.schema.spec import Name
 from node.api.auth import OWNER
 from node.api.request import check_parameters, read_table
 from node.api.response import json_answer
 from node.api.route import CALLER, Route, own_tenant, part, record_change
 from node.problems import invalid
-from node.schema import AccessToken, CreatedAccessToken, Name, Role
 from node.security.access_tokens import NAME
 from node.services.access.tokens import Tokens
 from node.spec.model import Section

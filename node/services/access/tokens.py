@@ -5,13 +5,13 @@ import time
 import msgspec
 from structlog import get_logger
 
+from collect_node.schema.access import AccessToken, CreatedAccessToken, Role
 from node.core.task_view import instant
 from node.membership.enrollment import Enrollment
 from node.membership.membership import Membership
 from node.problems import refuse
 from node.runtime.quotas import Quotas
 from node.runtime.sharing import keep
-from node.schema import AccessToken, CreatedAccessToken, Role
 from node.security.access_tokens import AccessTokenRecord, AccessTokens, new_token, verifier_of
 from node.security.roster import BadRoster
 

@@ -15,11 +15,10 @@ import aiohttp
 import msgspec
 from yarl import URL
 
+from collect_node.plugin import CollectError, hosts
 from node.execution.secrets import Secrets, scrub
 from node.services.alerts.messages import Message
 from node.services.alerts.settings import Receiver
-from plugins import hosts
-from plugins.api import CollectError
 from plugins.http.connector import open_session
 from plugins.net import NetworkRules, no_connection
 

@@ -11,7 +11,7 @@ from datetime import datetime
 
 from msgspec.structs import asdict, replace
 
-from node.client.alerts import Alert, AlertGroup, AlertStatus, Delivery
+from collect_node.schema.alerts import Alert, AlertGroup, AlertStatus, Delivery
 from node.services.alerts.settings import Receiver
 from node.services.alerts.symptoms import id_of, merged
 

@@ -5,8 +5,8 @@ The values are JSON that `store` reads. Of two copies of an entry the later one 
 
 import msgspec
 
-from node.security.commons import Commons
 from node.security.roster import BadRoster
+from node.security.shared_records import Commons
 
 MAX_VALUE = 40_000
 """Bytes. An entry must fit into one message between members."""

@@ -3,9 +3,9 @@
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from node.client.alerts import Alert, AlertGroup
+from collect_node.schema.alerts import Alert, AlertGroup
+from collect_node.schema.cluster import Concern
 from node.core.task_view import instant
-from node.schema import Concern
 from node.services.alerts.lifecycle import OTHERS, REFRESH
 from node.services.alerts.symptoms import id_of
 

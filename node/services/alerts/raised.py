@@ -4,9 +4,9 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any
 
-from node.causes import common_part
-from node.client.alerts import AlertExample
+from collect_node.schema.alerts import AlertExample
 from node.clock import boottime
+from node.error_summary import common_part
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import Host

@@ -6,10 +6,7 @@ from functools import partial
 import msgspec
 from aiohttp import web
 
-from node.api.request import Nothing, check_parameters, idempotency_key, read_table, tenant_of
-from node.api.response import json_answer
-from node.api.route import CALLER, KEY, Parameter, Route, own_tenant, part, record_change
-from node.client.alerts import (
+from collect_node.schema.alerts import (
     Alert,
     AlertSetup,
     AlertStatus,
@@ -18,6 +15,9 @@ from node.client.alerts import (
     ReceiverTest,
     Silence,
 )
+from node.api.request import Nothing, check_parameters, idempotency_key, read_table, tenant_of
+from node.api.response import json_answer
+from node.api.route import CALLER, KEY, Parameter, Route, own_tenant, part, record_change
 from node.problems import refuse
 from node.services.alerts.lifecycle import resolved
 from node.services.alerts.steward import AlertSteward

@@ -7,13 +7,13 @@ import shutil
 import time
 from collections.abc import Iterator, Sequence
 
-from node.causes import common_part
-from node.client.alerts import AlertExample, AlertGroup, Silence
+from collect_node.schema.alerts import AlertExample, AlertGroup, Silence
+from collect_node.schema.cluster import MOST_BEHIND, TaskLag
 from node.clock import wall_ms
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
+from node.error_summary import common_part
 from node.problems import Refused
-from node.schema import MOST_BEHIND, TaskLag
 from node.service import Host
 from node.services.alerts.raised import RaisedAlerts
 from node.services.alerts.settings import RULES, WAIT

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from structlog import get_logger
 
-from node.schema import Concern
+from collect_node.schema.cluster import Concern
 from node.service import Host, Metric, Service
 from node.services.alerts import routes
 from node.services.alerts.lifecycle import limited

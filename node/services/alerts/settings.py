@@ -6,9 +6,9 @@ from typing import Annotated, Literal
 import msgspec
 from yarl import URL
 
-from node.client.alerts import Severity, Text
+from collect_node.schema.alerts import Severity, Text
+from collect_node.schema.spec import Name, Seconds
 from node.config.setting import Setting
-from node.schema import Name, Seconds
 from node.spec import units
 from node.spec.model import Section
 

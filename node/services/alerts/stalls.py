@@ -13,13 +13,13 @@ The times are kept in memory, so they start again when a task moves to another s
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from node.causes import common_part
-from node.client.alerts import AlertExample
+from collect_node.schema.alerts import AlertExample
 from node.clock import boottime, wall_ms
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.run import LiveRun, LiveShard
 from node.core.scheduling.task import LiveTask, WorkKey, needs_of
 from node.core.task_view import blocking_reason, waiting_reason
+from node.error_summary import common_part
 from node.service import Host
 from node.services.alerts.settings import STALLED_AFTER
 from node.services.alerts.symptoms import LONGEST, Symptom

@@ -11,12 +11,12 @@ import msgspec
 from msgspec.structs import replace
 from structlog import get_logger
 
+from collect_node.schema.alerts import Alert, AlertExample, AlertGroup, AlertSetup, AlertStatus, ReceiverTest
+from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
-from node.client.alerts import Alert, AlertExample, AlertGroup, AlertSetup, AlertStatus, ReceiverTest
 from node.clock import boottime
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer
-from node.schema import Concern
 from node.service import Host
 from node.services.alerts import lifecycle
 from node.services.alerts.delivery import TIMEOUT, Courier, Undelivered

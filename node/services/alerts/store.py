@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from node.client.alerts import Alert, AlertStatus, Delivery, Silence
+from collect_node.schema.alerts import Alert, AlertStatus, Delivery, Silence
 from node.runtime.sharing import keep
 from node.service import Host
 from node.services.alerts.log import AlertEntry, AlertLog

@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from node.causes import common_part, describe_dead_letters
-from node.client.alerts import AlertExample, AlertGroup, Severity, Silence
+from collect_node.schema.alerts import AlertExample, AlertGroup, Severity, Silence
 from node.core.forecast.past_runs import MISSED
 from node.core.scheduling.task import LiveTask
+from node.error_summary import common_part, describe_dead_letters
 from node.services.alerts.settings import Rule
 from node.spec.units import duration_text
 from state import merge

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import msgspec
 
-from node.schema import AuditEntry
+from collect_node.schema.access import AuditEntry
 from node.services.audit.heads import DAY, KEPT_DAYS
 from state.storage.durable import replace_file
 

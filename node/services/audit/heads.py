@@ -5,8 +5,8 @@ This lets a node detect a change to its log even if somebody recomputed all late
 
 import msgspec
 
-from node.security.commons import Commons
 from node.security.roster import BadRoster
+from node.security.shared_records import Commons
 
 DAY = 86_400
 KEPT_DAYS = 8

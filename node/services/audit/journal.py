@@ -14,10 +14,10 @@ import msgspec
 from aiohttp import web
 from structlog import get_logger
 
+from collect_node.schema.access import AuditEntry
 from node.api.route import CALLER, CHANGE, route_of
 from node.clock import boottime, wall_ms
 from node.core.task_view import instant
-from node.schema import AuditEntry
 from node.services.audit.chain import Chain, Changed
 from node.services.audit.changes import changes
 

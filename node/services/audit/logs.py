@@ -5,11 +5,11 @@ from typing import Any
 
 import msgspec
 
+from collect_node.schema.access import Audit, AuditCheck, AuditEntry
 from gossip.identity import NodeId
 from gossip.member import State
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
-from node.schema import Audit, AuditCheck, AuditEntry
 from node.service import Host
 from node.services.audit.journal import Filter
 

@@ -6,13 +6,13 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta
 
+from collect_node.schema.access import Audit, AuditCheck
 from node.api.request import MAX_LIMIT, check_parameters, parameter_flag, parameter_int, tenant_of
 from node.api.response import json_answer, list_answer
 from node.api.route import JSON, NDJSON, Parameter, Route, part
 from node.clock import wall_ms
 from node.core.task_view import instant
 from node.problems import bad_parameter
-from node.schema import Audit, AuditCheck
 from node.services.audit.journal import Filter
 from node.services.audit.logs import AuditLogs
 from node.spec.units import duration

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 from structlog import get_logger
 
+from collect_node.schema.backup import BackupStatus, Drill
 from gossip.identity import NodeId
-from node.backup.schema import BackupStatus, Drill
 from node.clock import boottime, wall_ms
 from node.core.task_view import instant
 from node.membership.enrollment import Enrollment

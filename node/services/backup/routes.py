@@ -2,10 +2,10 @@
 
 from aiohttp import web
 
+from collect_node.schema.backup import BackupStatus, SharedRecords
 from node.api.request import Nothing, check_parameters, read_table
 from node.api.response import json_answer
 from node.api.route import Route, part
-from node.backup.schema import BackupStatus, SharedRecords
 from node.services.backup.backups import Backups
 
 

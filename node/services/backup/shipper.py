@@ -10,10 +10,10 @@ from functools import cached_property
 import msgspec
 from pyroaring import BitMap
 
+from collect_node.schema.backup import Drill
 from node.backup import objects
 from node.backup.objects import Entry, Object
 from node.backup.replay import Replay, days_of
-from node.backup.schema import Drill
 from node.backup.stores import Store, open_store
 from node.clock import boottime, wall_ms
 from node.core.task_view import instant

@@ -21,7 +21,7 @@ MEMORY = 16 << 20
 
 
 class Question(msgspec.Struct):
-    """A plugin -> its node: the arguments of `plugins.api.Cache`."""
+    """A plugin -> its node: the arguments of `collect_node.plugin.Cache`."""
 
     tenant: str
     kind: str

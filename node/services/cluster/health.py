@@ -4,13 +4,13 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from collect_node.schema.cluster import Concern, HealthState, MeshHealth
 from gossip.identity import NodeId
 from gossip.member import State
 from gossip.versions import spoken
-from node.causes import common_part
 from node.clock import wall_ms
 from node.core.task_view import instant
-from node.schema import Concern, HealthState, MeshHealth
+from node.error_summary import common_part
 from node.service import Host
 from node.services.cluster.warnings import absent_concerns, ref_of, shortage_concerns
 

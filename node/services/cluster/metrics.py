@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import get_args
 
+from collect_node.schema.cluster import HealthState
 from gossip.member import State
-from node.schema import HealthState
 from node.service import Host, Metric
 
 

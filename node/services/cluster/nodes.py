@@ -11,13 +11,13 @@ from typing import Any
 
 from structlog import get_logger
 
+from collect_node.schema.cluster import Node
 from gossip.identity import NodeId
 from gossip.member import LIVE, State
 from node.clock import boottime
 from node.core.machine import Core
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer, Operation
-from node.schema import Node
 from node.service import Host
 from node.services.cluster.overview import Overview
 from node.services.cluster.warnings import CopyWatch, absent
@@ -79,7 +79,7 @@ class Drain:
         return not any(members[node].meta.weight for node in self._core.ownership.live() - {self._core.me})
 
     def progress(self) -> dict[str, Any] | None:
-        """As `node.schema.Drain`; None if this node is not draining."""
+        """As `collect_node.schema.cluster.Drain`; None if this node is not draining."""
         if not self._core.copies.draining:
             return None
         core, unsafe = self._core, self._core.copies.unsafe()

@@ -10,12 +10,21 @@ from typing import Any
 import msgspec
 import psutil
 
+from collect_node.schema.cluster import (
+    MOST_BEHIND,
+    NODE_ROLES,
+    Cluster,
+    Drain,
+    MeshHealth,
+    MeshOverview,
+    Node,
+    TaskLag,
+)
 from gossip.identity import NodeId
 from gossip.member import State
 from node.clock import wall_ms
 from node.core.task_view import instant
 from node.problems import refuse
-from node.schema import MOST_BEHIND, NODE_ROLES, Cluster, Drain, MeshHealth, MeshOverview, Node, TaskLag
 from node.service import Host
 from node.services.cluster.health import HealthReport, sentence
 from node.services.cluster.warnings import told

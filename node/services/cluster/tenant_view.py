@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from collect_node.schema.cluster import Concern, MeshHealth, MeshOverview, Node
 from node.clock import boottime
-from node.schema import Concern, MeshHealth, MeshOverview, Node
 from node.service import Host
 from node.services.cluster.health import judge_health
 from node.services.cluster.overview import Overview

@@ -9,10 +9,10 @@ from typing import Any
 
 from structlog import get_logger
 
+from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
 from gossip.member import State
 from node.core.machine import Core
-from node.schema import Concern
 from sharding.slots import slot_in
 from state.replication.copies import MissingCopies
 

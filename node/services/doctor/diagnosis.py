@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
-from node.schema import Diagnosis
+from collect_node.schema.cluster import Diagnosis
 
 MOST_SKEW = 1.0
 """Seconds. Schedules may have steps of a second."""

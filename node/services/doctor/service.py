@@ -12,13 +12,13 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from collect_node.schema.cluster import Diagnosis
 from gossip.identity import NodeId
 from node.api.request import check_parameters
 from node.api.response import json_answer
 from node.api.route import Route, part
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
-from node.schema import Diagnosis
 from node.service import Host, Service
 from node.services.doctor.diagnosis import ROOT_REMEDY, Examination, diagnose
 

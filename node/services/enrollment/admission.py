@@ -5,6 +5,7 @@ from typing import Any, Literal, TypeVar
 
 from structlog import get_logger
 
+from collect_node.schema.access import IssuedToken, JoinKey, JoinToken, Verdict
 from gossip.identity import NodeId
 from node.clock import wall_ms
 from node.core.task_view import instant
@@ -12,7 +13,6 @@ from node.membership.enrollment import Enrollment
 from node.membership.membership import Membership
 from node.problems import refuse
 from node.runtime.sharing import keep
-from node.schema import IssuedToken, JoinKey, JoinToken, Verdict
 from node.security.join_tokens import JoinTokenRecord
 from node.security.keyring import KeyRing
 from node.security.roster import BadRoster, Entry, Roster

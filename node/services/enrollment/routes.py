@@ -5,11 +5,11 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta
 
+from collect_node.schema.access import IssuedToken, JoinKey, JoinToken, Verdict
 from node.api.request import Nothing, check_parameters, read_table
 from node.api.response import json_answer
 from node.api.route import Route, part
 from node.problems import invalid
-from node.schema import IssuedToken, JoinKey, JoinToken, Verdict
 from node.security.join_tokens import MAX_LIFE, MAX_USES
 from node.services.enrollment.admission import Admission
 from node.spec.model import Section

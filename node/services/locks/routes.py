@@ -7,12 +7,14 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from collect_node.schema.cluster import Lock
+from collect_node.schema.spec import Name
+from collect_node.schema.tasks import ProblemItem
 from node.api.request import check_parameters, idempotency_key, parameter_int, read_table
 from node.api.response import json_answer
 from node.api.route import KEY, Parameter, Route, own_tenant, part
 from node.problems import bad_parameter, invalid
 from node.runtime.locks import Locks
-from node.schema import Lock, Name, ProblemItem
 from node.spec.model import Section
 
 MAX_TOKEN = (1 << 63) - 1

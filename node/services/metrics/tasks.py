@@ -5,7 +5,7 @@ from datetime import datetime
 
 import msgspec
 
-from node.schema import Task
+from collect_node.schema.tasks import Task
 from node.service import Host, Metric
 
 MOST = 1000

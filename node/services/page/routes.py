@@ -7,11 +7,12 @@ from pathlib import Path
 
 from aiohttp import web
 
+from collect_node.schema.access import SessionCode, SessionKey
+from collect_node.schema.tasks import Problem
 from node.api.request import Nothing, check_parameters, read_table
 from node.api.response import json_answer
 from node.api.route import Route
 from node.api.sessions import CODE_LIFE, SESSIONS, cookie_name
-from node.schema import Problem, SessionCode, SessionKey
 
 FILES = {path.name: path for path in Path(__file__).with_name("files").iterdir()}
 START = "index.html"

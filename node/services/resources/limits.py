@@ -1,9 +1,9 @@
 """The settings that limit shards and memory, and what they mean for this node."""
 
+from collect_node.schema.spec import Count, Volume
 from node.config.setting import Setting
 from node.config.values import LEAST_MEMORY
 from node.execution.memory import Kind, Scope
-from node.schema import Count, Volume
 from node.service import Host
 
 CONCURRENCY: Setting[int | None] = Setting(

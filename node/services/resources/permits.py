@@ -12,11 +12,11 @@ from typing import Any
 
 import msgspec
 
+from collect_node.schema.spec import Count
 from node.clock import boottime
 from node.config.setting import Setting
 from node.execution.shared_rate import RENEWAL
 from node.problems import refuse
-from node.schema import Count
 from node.service import Host
 from node.services.resources.adaptive_limit import AdaptiveLimit
 from node.services.resources.rates import AHEAD, RATES, TTL, SharedRates

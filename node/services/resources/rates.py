@@ -13,12 +13,12 @@ import math
 import uuid
 from typing import Any
 
+from collect_node.schema.spec import PerSecond
 from gossip.identity import NodeId
 from node.clock import boottime
 from node.config.setting import Setting
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer
-from node.schema import PerSecond
 from node.service import Host
 from sharding.placement import choose
 

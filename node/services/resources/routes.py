@@ -5,13 +5,13 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 
+from collect_node.schema.cluster import Allocation, ResourceUse
+from collect_node.schema.spec import Name
 from node.api.request import check_parameters, read_table
 from node.api.response import json_answer
 from node.api.route import Parameter, Route, own_tenant, part
-from node.client.resources import Allocation, ResourceUse
 from node.execution.shared_rate import rate_name
 from node.problems import bad_parameter
-from node.schema import Name
 from node.services.resources.allocations import Allocations
 from node.services.resources.status import Status
 from node.spec.model import Section

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from node.client.resources import ResourceUse
+from collect_node.schema.cluster import ResourceUse
 from node.service import Host
 from node.services.resources.limits import MEMORY, NODE_CONCURRENCY
 from node.services.resources.permits import TARGET_CONCURRENCY, Permits, SharedPermits

@@ -5,10 +5,10 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta
 
+from collect_node.schema.tasks import Deletion
 from node.api.request import check_parameters, read_table, tenant_of
 from node.api.response import json_answer
 from node.api.route import Parameter, Route, part, record_change
-from node.schema import Deletion
 from node.services.retention.sweep import Order, Sweeps
 from node.spec.model import Section
 

@@ -5,9 +5,9 @@ from typing import Annotated
 
 import msgspec
 
+from collect_node.schema.spec import Seconds
 from node.config.setting import Setting
 from node.core.scheduling.state import KEEP_RUNS
-from node.schema import Seconds
 
 SHORTEST = 3600.0
 """The minimum for `records`, in seconds. Less is most likely a wrong unit, and would empty the sink."""

@@ -7,6 +7,8 @@ from typing import Any
 
 import msgspec
 
+from collect_node.plugin import CollectError
+from collect_node.plugin.erasure import Erasure
 from gossip.identity import NodeId
 from node.core.protocol.jobs import Job, JobKey, Report
 from node.core.scheduling.task import LiveTask
@@ -16,8 +18,6 @@ from node.runtime.calls import NoAnswer
 from node.service import Host
 from node.services.retention.remains import describe_remains
 from node.spec.effective import decode_spec
-from plugins.api import CollectError
-from plugins.erasure import Erasure
 from sharding.ownership import NO_TOKEN
 
 LONGEST = 6 * 3600.0

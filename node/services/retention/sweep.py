@@ -11,6 +11,9 @@ from typing import Any
 import msgspec
 from structlog import get_logger
 
+from collect_node.plugin.erasure import Erasure
+from collect_node.plugin.exact_json import text_of
+from collect_node.schema.tasks import Deletion
 from gossip.identity import NodeId
 from gossip.member import State
 from node.clock import wall_ms
@@ -20,13 +23,10 @@ from node.core.scheduling import pruning
 from node.core.task_view import TaskReader, instant
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer, Routes
-from node.schema import Deletion
 from node.service import Host
 from node.services.retention.remains import describe_remains, find_remains
 from node.services.retention.rules import RULES, Rule, rule_of
 from node.services.retention.sinks import SinkErasures, long_call
-from plugins.digits import text_of
-from plugins.erasure import Erasure
 from sharding.ids import TaskId, parse
 from sharding.slots import slot_in
 from state import pieces

@@ -6,13 +6,13 @@ from typing import Any
 
 from structlog import get_logger
 
+from collect_node.schema.access import Secret, SecretChange, TenantPolicy
 from gossip.identity import NodeId
 from gossip.member import State
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer, Operation
-from node.schema import Secret, SecretChange, TenantPolicy
 from node.service import Host
-from node.spec.isolation import may_use_secret
+from node.spec.tenant_grants import may_use_secret
 
 log = get_logger(__name__)
 

@@ -5,17 +5,17 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta
 
+from collect_node.plugin.hosts import InvalidHost, normalize_host
+from collect_node.schema.access import Secret, SecretChange
 from node.api.request import check_parameters, read_table
 from node.api.response import json_answer
 from node.api.route import Parameter, Route, own_tenant, part, record_change
 from node.execution.secrets import valid_name
 from node.problems import Refused, bad_parameter, invalid, refuse
-from node.schema import Secret, SecretChange
 from node.services.secrets.mesh_secrets import MeshSecrets
-from node.spec.isolation import owns_secret
 from node.spec.model import Section
 from node.spec.problems import MASK, Problems
-from plugins.hosts import InvalidHost, normalize_host
+from node.spec.tenant_grants import owns_secret
 
 LONGEST = 64 * 1024
 """Maximum characters in a value. Certificates and keys have a few thousand."""

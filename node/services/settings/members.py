@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
+from collect_node.schema.cluster import NodeRevision
 from gossip.member import State
-from node.client.settings import NodeRevision
 from node.problems import invalid
 from node.service import Host
 from node.spec.problems import Problems

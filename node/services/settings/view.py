@@ -4,8 +4,8 @@ from typing import Any
 
 import msgspec
 
+from collect_node.schema.cluster import SettingChange, SettingRevision, SettingValue
 from gossip.identity import NodeId
-from node.client.settings import SettingChange, SettingRevision, SettingValue
 from node.core.task_view import instant
 from node.problems import refuse
 from node.security.revisions import HISTORY, UNSET, Conflict, Revision, conflicts

@@ -11,12 +11,12 @@ from collections.abc import AsyncGenerator, Iterable
 import msgspec
 from aiohttp import web
 
+from collect_node.schema.tasks import BatchAnswer, Problem, RejectedLine
 from node.api.connections import CONNECTIONS
 from node.api.request import BODY_TIMEOUT, check_parameters, idempotency_key, parameter_flag, parameter_int
 from node.api.response import json_answer
 from node.api.route import KEY, NDJSON, Parameter, Route, own_tenant, part
 from node.problems import Refused, count_errors, problem, refuse
-from node.schema import BatchAnswer, Problem, RejectedLine
 from node.services.tasks.router import TaskRouter
 from node.services.tasks.routes import DURABILITY
 from node.spec.check import Checked

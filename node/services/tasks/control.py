@@ -5,12 +5,13 @@ from typing import Any
 
 import msgspec
 
+from collect_node.schema.spec import PluginTable, TaskSpec
+from collect_node.schema.tasks import TERMINAL, DeadLetterItem
 from node.clock import wall_ms
 from node.core import user_facts
 from node.core.task_view import TaskReader
 from node.core.user_facts import FactOf
 from node.problems import refuse
-from node.schema import TERMINAL, DeadLetterItem, PluginTable, TaskSpec
 from node.services.tasks.cursors import full_refresh, state_change
 from node.services.tasks.read import TaskReads, plain
 from node.services.tasks.write import TaskWrites, run_name

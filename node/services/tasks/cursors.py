@@ -4,11 +4,11 @@ from typing import Any
 
 import msgspec
 
+from collect_node.plugin import ordering
+from collect_node.schema.tasks import TERMINAL
 from node.core.scheduling.run_start import cursor_of
 from node.core.task_view import TaskReader
 from node.problems import refuse
-from node.schema import TERMINAL
-from plugins import ordering
 from plugins.registry import Registry, modes_of
 
 MAX_BYTES = 256 << 10

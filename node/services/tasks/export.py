@@ -6,13 +6,13 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple
 
-from node.execution.isolation import roots_for
+from collect_node.plugin import Permanent
+from collect_node.schema.access import TenantPolicy
 from node.execution.roots import FolderRoots
+from node.execution.sandbox import roots_for
 from node.problems import Refused, refuse
-from node.schema import TenantPolicy
-from plugins.api import Permanent
-from plugins.files.sink import MANIFEST, SUFFIXES, above, placed
-from plugins.files.store import FolderStore, Store
+from plugins.files.stores.store import FolderStore, Store
+from plugins.files.writing.sink import MANIFEST, SUFFIXES, above, placed
 
 PIECE = 1 << 20
 MANIFESTS = 8

@@ -1,7 +1,7 @@
 """Why tasks failed, over the whole mesh: one group for each cause."""
 
-from node.causes import common_part
-from node.schema import FailureGroup, Failures, Task
+from collect_node.schema.tasks import FailureGroup, Failures, Task
+from node.error_summary import common_part
 from node.services.tasks.router import Query, TaskRouter
 
 MOST = 1000

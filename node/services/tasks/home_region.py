@@ -19,10 +19,10 @@ from typing import Any
 
 from yarl import URL
 
+from collect_node.schema.spec import MOST_SINKS
 from node.core.machine import Core
 from node.problems import Refused
 from node.runtime.calls import Routes, Rpc, at_once
-from node.schema import MOST_SINKS
 from node.spec.check import Checked
 from node.spec.rules import PAUSE_NEEDS
 from plugins.net import NetworkRules

@@ -6,8 +6,8 @@ Each node reports the tasks that it schedules, so the sum over all nodes is the 
 from collections import Counter
 from collections.abc import Iterator
 
+from collect_node.schema.tasks import TASK_STATES, TERMINAL
 from node.core.scheduling.run_counters import RunCounters
-from node.schema import TASK_STATES, TERMINAL
 from node.service import Metric
 
 RECORDS = {

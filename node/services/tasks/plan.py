@@ -5,7 +5,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from node.schema import Coverage, SubmitPlan, Task, TaskSpec
+from collect_node.schema.spec import TaskSpec
+from collect_node.schema.tasks import Coverage, SubmitPlan, Task
 from node.service import Host
 from node.services.tasks.control import ANEW, identity
 from node.services.tasks.router import TaskRouter

@@ -9,13 +9,13 @@ from typing import Any
 import msgspec
 from pyroaring import BitMap
 
-from node.causes import causes, describe_dead_letters
+from collect_node.schema.tasks import NO_NODE, ErrorEntry, Task, Why
 from node.clock import wall_ms
 from node.core.machine import Core
 from node.core.task_view import FAILING, TaskReader
+from node.error_summary import causes, describe_dead_letters
 from node.problems import refuse
 from node.runtime.compaction import Compactor
-from node.schema import NO_NODE, ErrorEntry, Task, Why
 from node.services.tasks.order import ordered
 from node.services.tasks.timeline import timeline
 from sharding.ids import TaskId, parse

@@ -2,14 +2,14 @@
 
 from collections.abc import Iterable
 
+from collect_node.plugin.options import decode
+from collect_node.schema.spec import TaskSpec
 from node.core.machine import Core
 from node.execution.roots import split
 from node.runtime.health import NodeHealth
-from node.schema import TaskSpec
 from node.spec import credentials
 from node.spec.check import Checked
 from node.spec.plugins import HOST_KEYS, KINDS
-from plugins.options import decode
 from plugins.registry import Registry
 
 

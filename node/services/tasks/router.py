@@ -13,13 +13,8 @@ from typing import Any
 
 import msgspec
 
-from gossip.identity import NodeId
-from node.core import user_facts
-from node.core.user_facts import Submission
-from node.problems import Refused, refuse
-from node.runtime.calls import NoAnswer, Operation, Routes, at_once
-from node.runtime.quotas import over_quota
-from node.schema import (
+from collect_node.schema.spec import TaskSpec
+from collect_node.schema.tasks import (
     TERMINAL,
     Coverage,
     ErrorEntry,
@@ -29,10 +24,15 @@ from node.schema import (
     Run,
     Shard,
     Task,
-    TaskSpec,
     Why,
     is_selected,
 )
+from gossip.identity import NodeId
+from node.core import user_facts
+from node.core.user_facts import Submission
+from node.problems import Refused, refuse
+from node.runtime.calls import NoAnswer, Operation, Routes, at_once
+from node.runtime.quotas import over_quota
 from node.service import Host
 from node.services.tasks.control import Controls
 from node.services.tasks.export import Exporter, exported

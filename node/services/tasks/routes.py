@@ -13,6 +13,23 @@ from typing import Annotated, Any, Literal
 from aiohttp import web
 from msgspec import Meta
 
+from collect_node.schema.cluster import Told
+from collect_node.schema.spec import NewTask, TaskFile
+from collect_node.schema.tasks import (
+    TASK_STATES,
+    TERMINAL,
+    Coverage,
+    DeadLetterPage,
+    ErrorEntry,
+    Failures,
+    LogEntry,
+    Run,
+    Shard,
+    SubmitPlan,
+    Task,
+    TaskPage,
+    Why,
+)
 from node.api.request import (
     MAX_LIMIT,
     Nothing,
@@ -49,24 +66,6 @@ from node.api.route import (
     record_change,
 )
 from node.problems import Refused, bad_parameter, invalid
-from node.schema import (
-    TASK_STATES,
-    TERMINAL,
-    Coverage,
-    DeadLetterPage,
-    ErrorEntry,
-    Failures,
-    LogEntry,
-    NewTask,
-    Run,
-    Shard,
-    SubmitPlan,
-    Task,
-    TaskFile,
-    TaskPage,
-    Told,
-    Why,
-)
 from node.services.tasks.failures import FailureReport
 from node.services.tasks.order import ORDERS, VALUES
 from node.services.tasks.plan import SubmitPlans

@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from collect_node.schema.spec import Retry
 from node.config.setting import Setting
 from node.problems import Refused, problem
-from node.schema import Retry
 from node.service import Host, Metric, Service
-from node.services.tasks import bulk_routes, histories, routes, trial
+from node.services.tasks import bulk_routes, routes, transfer, trial
 from node.services.tasks.dead_letters import LetterWrites
 from node.services.tasks.failures import FailureReport
 from node.services.tasks.metrics import metrics_of
@@ -23,13 +23,13 @@ REFUSE = Setting(
 
 
 class Tasks(Service):
-    routes = (*routes.ROUTES, *bulk_routes.ROUTES, *histories.ROUTES, *trial.ROUTES)
+    routes = (*routes.ROUTES, *bulk_routes.ROUTES, *transfer.ROUTES, *trial.ROUTES)
     settings = (RETRY, REFUSE)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         self._router = TaskRouter(host)
-        history = histories.Histories(host, self._router)
+        history = transfer.Histories(host, self._router)
         trials = trial.Trials(host, self._router)
         self.parts = (
             self._router,

@@ -4,12 +4,13 @@ from typing import Any
 
 import msgspec
 
+from collect_node.schema.spec import TaskSpec
+from collect_node.schema.tasks import TERMINAL, ProblemItem
 from node.clock import wall_ms
 from node.core import user_facts
 from node.core.task_view import TaskReader
 from node.core.user_facts import FactOf, Origin, Submission
 from node.problems import Refused, refuse
-from node.schema import TERMINAL, ProblemItem, TaskSpec
 from node.services.tasks.group_commit import SINCE
 from node.services.tasks.read import TaskReads, plain
 from node.services.tasks.write import TaskWrites, require_disks, run_name

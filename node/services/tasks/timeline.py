@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 
+from collect_node.schema.tasks import LogEntry
 from gossip.identity import NodeId
 from node.core.task_view import TaskReader, instant
-from node.schema import LogEntry
 from node.spec.difference import differences
 from node.spec.effective import effective
 from state import merge

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from collect_node.schema.spec import TaskFile
 from gossip.identity import NodeId
 from node.api.request import check_parameters, decode_task, read_body
 from node.api.response import json_answer
@@ -17,7 +18,6 @@ from node.core.scheduling.task import needs_of
 from node.execution.trial import WITHIN, Sample, trial_job
 from node.problems import Refused, problem, refuse
 from node.runtime.calls import NoAnswer
-from node.schema import TaskFile
 from node.service import Host
 from node.services.tasks.router import TaskRouter
 from node.services.tasks.routes import refused_if_invalid

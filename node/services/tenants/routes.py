@@ -5,11 +5,13 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from collect_node.schema.access import Tenant, TenantPolicy
+from collect_node.schema.spec import Name
+from collect_node.schema.tasks import ProblemItem
 from node.api.request import check_parameters, decode_json, read_body
 from node.api.response import json_answer
 from node.api.route import CALLER, Parameter, Route, own_tenant, part, record_change
 from node.problems import bad_parameter, invalid
-from node.schema import Name, ProblemItem, Tenant, TenantPolicy
 from node.services.tenants.tenants import Tenants
 
 

@@ -7,16 +7,17 @@ from collections.abc import Iterable, Iterator
 
 from aiohttp import web
 
+from collect_node.schema.access import QUOTAS
+from collect_node.schema.spec import NAME
 from node.api.route import own_tenant
 from node.clock import boottime
 from node.config.tenants import TENANTS
 from node.problems import refuse
-from node.schema import NAME, QUOTAS
 from node.service import Host, Metric, Service
 from node.services.tenants import routes
 from node.services.tenants.tenants import Tenants
 from node.services.tenants.usage import Usage
-from node.spec.isolation import DEFAULT, own_folder
+from node.spec.tenant_grants import DEFAULT, own_folder
 
 EVERY = 0.5
 """Seconds between counts in a small mesh. Nodes ask each other only while some tenant has a quota."""

@@ -5,14 +5,14 @@ from typing import Any
 
 import msgspec
 
+from collect_node.schema.access import GRANTS, Tenant, TenantPolicy
 from node.config.tenants import TENANTS
 from node.problems import invalid, refuse
 from node.runtime.sharing import keep
-from node.schema import GRANTS, Tenant, TenantPolicy
 from node.service import Host
 from node.services.tenants.usage import Usage
-from node.spec.isolation import DEFAULT
 from node.spec.problems import Problems
+from node.spec.tenant_grants import DEFAULT
 
 
 class Tenants:

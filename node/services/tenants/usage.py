@@ -10,12 +10,12 @@ from typing import Any
 
 import msgspec
 
+from collect_node.schema.tasks import TERMINAL
 from gossip.identity import NodeId
-from node.schema import TERMINAL
 from node.service import Host
 from node.services.tenants.daily import DailyCounts
-from node.services.tenants.portions import portions
-from node.spec.isolation import DEFAULT, own_folder
+from node.services.tenants.quota_shares import portions
+from node.spec.tenant_grants import DEFAULT, own_folder
 
 DAILY = ("records_per_day", "bytes_per_day")
 TURN = 5.0

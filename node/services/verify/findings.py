@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from node.schema import Finding
+from collect_node.schema.tasks import Finding
 from sharding.slots import LOCAL, shown
 from state.storage.archive import REMEDY
 

@@ -10,6 +10,9 @@ from typing import Any
 
 import msgspec
 
+from collect_node.plugin import Permanent
+from collect_node.plugin.tree import Outside
+from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.identity import NodeId
 from node.clock import wall_ms
 from node.core.machine import Core
@@ -17,14 +20,11 @@ from node.core.scheduling.eligibility import root_refusals
 from node.core.task_view import TaskReader
 from node.execution.roots import DEFAULT, FolderRoots, split
 from node.runtime.driver import CoreDriver
-from node.schema import PluginTable, TaskSpec
-from node.spec.isolation import own_folder
-from plugins.api import Permanent
-from plugins.files.commits import Chain, markers
-from plugins.files.manifest import judge, manifest
-from plugins.files.sink import MANIFEST, OWNER, SUFFIXES, Owner, placed
-from plugins.files.store import FolderStore, Store
-from plugins.tree import Outside
+from node.spec.tenant_grants import own_folder
+from plugins.files.stores.store import FolderStore, Store
+from plugins.files.writing.commits import Chain, markers
+from plugins.files.writing.manifest import judge, manifest
+from plugins.files.writing.sink import MANIFEST, OWNER, SUFFIXES, Owner, placed
 from sharding.ids import TaskId
 from state import merge
 from state.ledger import Ledger

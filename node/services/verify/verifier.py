@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from collect_node.schema.tasks import Finding, VerifyLine, VerifySummary
 from gossip.identity import NodeId
 from gossip.member import State
 from node.core.machine import Core
@@ -14,7 +15,6 @@ from node.execution.roots import FolderRoots
 from node.problems import Refused
 from node.runtime.calls import NoAnswer, Routes
 from node.runtime.driver import CoreDriver
-from node.schema import Finding, VerifyLine, VerifySummary
 from node.services.verify import findings
 from node.services.verify.archives import ArchiveCheck
 from node.services.verify.findings import (

@@ -7,8 +7,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from collect_node.plugin.testing import FolderRoots, Target, check_sink
 from plugins.starter.sink import Sink, SinkOptions
-from plugins.testing import FolderRoots, Target, check_sink
 
 
 def test_sink(tmp_path: Path) -> None:

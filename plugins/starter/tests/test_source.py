@@ -2,8 +2,8 @@
 
 import asyncio
 
+from collect_node.plugin.testing import check_collector
 from plugins.starter.source import Source, SourceOptions
-from plugins.testing import check_collector
 
 
 def test_source() -> None:

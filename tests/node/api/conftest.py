@@ -7,14 +7,14 @@ from contextlib import asynccontextmanager
 import pytest
 from aiohttp import ClientSession, web
 
+from collect_node.client.client import Client
+from collect_node.schema.tasks import Task
 from node.api import openapi
 from node.api.app import create_app
 from node.api.request import read_body
 from node.api.response import json_answer
 from node.api.route import Handler, Route
 from node.api.server import HttpServer
-from node.client.client import Client
-from node.schema import Task
 from node.services import SERVICES
 from tests.node.running import RunningNode, node, over
 

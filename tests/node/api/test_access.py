@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
+from collect_node.client import tokens
 from node.api.access import TokenBearers
 from node.api.app import create_app
 from node.api.auth import ApiToken, ExposureError, read_token
-from node.client import tokens
 from node.problems import Refused
 from node.security.access_tokens import AccessTokens
 from node.security.keys import new_cluster_key

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession
 
-from node.client.client import Client, ProblemError
+from collect_node.client.client import Client, ProblemError
 from tests.node.running import RunningNode
 from tests.node.transport.kit import until
 

@@ -13,13 +13,13 @@ from aiohttp import ClientSession, ClientTimeout, web
 from openapi_spec_validator import validate
 from yarl import URL
 
+from collect_node.client.client import Client, ProblemError
+from collect_node.schema.tasks import Problem, Task
 from node.api.auth import ExposureError, check_exposure
 from node.api.openapi import describe
 from node.api.response import stream_answer
-from node.client.client import Client, ProblemError
 from node.files import DataDirectory
 from node.problems import refuse
-from node.schema import Problem, Task
 from tests.node.api.conftest import ROUTES, route, serve
 from tests.node.running import RunningNode, over, ready
 from tests.node.transport.kit import until

@@ -6,7 +6,7 @@ import pytest
 from aiohttp import ClientSession
 from yarl import URL
 
-from node.client.client import Client, ProblemError
+from collect_node.client.client import Client, ProblemError
 from tests.node.running import RunningNode
 
 

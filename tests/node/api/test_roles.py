@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 import pytest
 from aiohttp import ClientSession
 
+from collect_node.client.client import Client
+from collect_node.schema.access import ROLES
 from node.api.route import Route
-from node.client.client import Client
-from node.schema import ROLES
 from tests.node.api.conftest import ROUTES
 from tests.node.running import RunningNode
 

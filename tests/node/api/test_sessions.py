@@ -7,9 +7,9 @@ import pytest
 from aiohttp import ClientSession, CookieJar
 from yarl import URL
 
+from collect_node.client.client import Client
 from node.api import sessions
 from node.api.sessions import HEADER
-from node.client.client import Client
 from node.clock import boottime
 from tests.node.running import RunningNode
 

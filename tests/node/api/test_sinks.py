@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession
 
-from node.client.client import Client, ProblemError
+from collect_node.client.client import Client, ProblemError
 
 SOURCE = {"plugin": "bench", "records": 10}
 SINK = {"plugin": "discard"}

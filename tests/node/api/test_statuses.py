@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession
 
+from collect_node.schema.backup import MAX_HISTORY
 from node.api.app import MAX_BODY
 from node.api.openapi import BODIED, BODY_PROBLEMS, COMMON_PROBLEMS, problems_of
 from node.api.request import read_body
 from node.api.route import Route
-from node.backup.schema import MAX_HISTORY
 from tests.node.api.conftest import ROUTES
 from tests.node.api.reach import statuses
 from tests.node.running import RunningNode

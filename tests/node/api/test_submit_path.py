@@ -11,8 +11,8 @@ import msgspec
 import pytest
 from aiohttp import ClientSession
 
+from collect_node.schema.spec import TaskSpec
 from node.runtime.calls import Routes
-from node.schema import TaskSpec
 from node.spec import effective
 from node.spec.check import parse_json
 from tests.node.running import RunningNode, ready

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 from aiohttp import ClientSession
 
-from node.client.client import Client, ProblemError
-from node.schema import Problem, Task, VerifyLine
+from collect_node.client.client import Client, ProblemError
+from collect_node.schema.tasks import Problem, Task, VerifyLine
 from node.services.tasks.bulk_routes import TOGETHER
 from node.services.tasks.router import TaskRouter
 from tests.node.running import RunningNode, over
@@ -283,7 +283,7 @@ async def test_shards_come_in_pages(
         assert [shard["id"] for shard in await last.json()] == [whole[3].id]
         assert not last.links
     monkeypatch.setattr("node.services.tasks.routes.MAX_LIMIT", 2)
-    monkeypatch.setattr("node.client.client.SHARDS_A_PAGE", 2)
+    monkeypatch.setattr("collect_node.client.client.SHARDS_A_PAGE", 2)
     assert await client.shards(partial.id) == whole
 
 

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import pytest
 
+from collect_node.client.client import Client, Unreachable
 from node.api.certificate import Certificate, TlsError, load_tls
-from node.client.client import Client, Unreachable
 from tests.node.api.conftest import serve
 
 needs_openssl = pytest.mark.skipif(

@@ -9,13 +9,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from collect_node.client.client import Client
+from collect_node.schema.backup import BackupStatus, Drill
 from node.app import App
 from node.backup import objects
 from node.backup.objects import Entry, Object
 from node.backup.replay import Replay
-from node.backup.schema import BackupStatus, Drill
 from node.backup.stores import FolderStore, open_store
-from node.client.client import Client
 from node.clock import wall_ms
 from state.facts import Fact, Part, Wish, encode
 from state.snapshot import Kept

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from collect_node.client.client import Client
 from node.app import App
 from node.cli.failures import FAILED, PARTLY, USAGE
-from node.client.client import Client
 from tests.node.backup.conftest import Terminal
 from tests.node.running import RunningNode, local_config, over, ready
 from tests.node.transport.kit import until

@@ -12,7 +12,7 @@ __all__ = ["node"]
 PAUSES = (
     "node.cli.watch.POLL",
     "node.cli.drain.POLL",
-    "node.client.connection.PAUSE",
+    "collect_node.client.connection.PAUSE",
     "node.services.verify.verifier.PAUSE",
 )
 

@@ -14,11 +14,12 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
+from collect_node.client.client import Client
+from collect_node.schema.cluster import Drain
+from collect_node.schema.tasks import Task
 from node.cli.app import COMMANDS, GROUPS, build, run
 from node.cli.drain import line, share
 from node.cli.watch import Lines
-from node.client.client import Client
-from node.schema import Drain, Task
 from tests.node.running import RunningNode, over, ready
 from tests.node.transport.kit import until
 

@@ -1,8 +1,8 @@
 """Problems as text."""
 
+from collect_node.schema.tasks import Problem, ProblemItem
 from node.cli.failures import clean, problem_text
 from node.problems import bad_parameter, invalid
-from node.schema import Problem, ProblemItem
 
 
 def test_a_problem_lists_every_error_with_value_allowed_and_remedy() -> None:

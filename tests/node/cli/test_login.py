@@ -14,9 +14,9 @@ from aiohttp import ClientSession, CookieJar
 from cryptography.hazmat.primitives.asymmetric import rsa
 from yarl import URL
 
+from collect_node.client.tokens import login_file
 from node.cli.app import run
 from node.cli.failures import FAILED, OK
-from node.client.login import login_file
 from tests.node.provider import RULES, Provider, provider_of
 from tests.node.running import RunningNode, ready
 from tests.ports import free_ports

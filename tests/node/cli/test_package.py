@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from collect_node.client.client import Client
+from collect_node.plugin.testing import check_collector
+from collect_node.schema.tasks import Task
 from node.cli.app import run
-from node.client.client import Client
-from node.schema import Task
 from plugins.starter.source import Source, SourceOptions
-from plugins.testing import check_collector
 from tests.node.running import RunningNode, over, ready
 from tests.plugins.test_example_package import ROOT, wheel_of
 

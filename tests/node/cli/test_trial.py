@@ -6,9 +6,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from collect_node.plugin import Batch, PluginContext, RecordError
+from collect_node.plugin.options import Secret
 from node.cli.app import run
-from plugins.api import Batch, PluginContext, RecordError
-from plugins.options import Secret
 from plugins.registry import Registry
 from plugins.starter.source import Source
 

@@ -12,15 +12,15 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from collect_node.client import connection
+from collect_node.client.client import Client, ProblemError, Unreachable
 from gossip.member import Member
 from node.api.server import HttpServer
-from node.client import connection
-from node.client.client import Client, ProblemError, Unreachable
 from node.problems import Refused, refuse
 from node.service import Host, Service
 from node.services import SERVICES
 from sharding.ids import parse
-from tests.node.core.desk import Desk, member
+from tests.node.core.harness import Desk, member
 from tests.node.host import host_of, serve, url_of
 
 GOOD: dict[str, Any] = {"source": {"plugin": "files", "path": "in.csv"}, "sink": {"plugin": "log"}}

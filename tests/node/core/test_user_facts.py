@@ -4,7 +4,7 @@ import pytest
 
 from node.core.user_facts import run_name
 from node.spec.schedule import instant_name
-from plugins.files.manifest import order_of
+from plugins.files.writing.manifest import order_of
 from state.facts import FIRST_RUN
 
 NOW = 1_700_000_000_500

@@ -18,7 +18,7 @@ from state.document import Document
 from state.envelope import SegmentId, writer_of
 from state.ledger import Ledger
 from state.replication.messages import Send
-from tests.node.core.desk import Desk, member
+from tests.node.core.harness import Desk, member
 
 PACKED = msgspec.msgpack.encode
 HEAD = head(Boot(1), 1 << 32, "a:1")

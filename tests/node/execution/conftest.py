@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey, Report
 from node.execution.job import JobRun
 from node.execution.loop import Turn
@@ -15,7 +16,6 @@ from node.execution.plugin_context import Tally
 from node.execution.plugins import Cadence, JobPlugins, PluginHost
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
-from node.schema import TaskSpec
 from tests.node.execution.samples import STORES, CountSource, Store, registry
 
 _names = itertools.count()

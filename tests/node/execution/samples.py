@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from plugins.api import (
+from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
@@ -29,8 +29,8 @@ from plugins.api import (
     ShardPlan,
     SinkContext,
 )
-from plugins.http.source import HttpCollector
-from plugins.options import Secret
+from collect_node.plugin.options import Secret
+from plugins.http.source import HttpSource
 from plugins.registry import Registry
 from plugins.transforms.fields import FieldsTransform
 
@@ -363,7 +363,7 @@ def registry() -> Registry:
     made.add("collector", "count", CountSource)
     made.add("collector", "faulty", FaultySource)
     made.add("collector", "heavy", HeavySource)
-    made.add("collector", "http", HttpCollector)
+    made.add("collector", "http", HttpSource)
     made.add("collector", "latin", LatinSource)
     made.add("collector", "locked", LockedSource)
     made.add("collector", "queue", QueueSource)

@@ -8,12 +8,12 @@ from typing import Any, ClassVar
 import msgspec
 import pytest
 
+from collect_node.plugin import Batch, CollectContext, Retryable, RunSummary, SinkContext
 from node.core.protocol.jobs import Bundle, BundleReport, Job, JobKey, Report
 from node.execution import loop
 from node.execution.roots import FolderRoots
 from node.execution.runner import Runner
 from node.execution.secrets import Secrets
-from plugins.api import Batch, CollectContext, Retryable, RunSummary, SinkContext
 from plugins.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import STORES, CountSource, MemorySink, Store, registry

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
+from collect_node.plugin import Batch, RecordError, SinkContext
 from node.core.protocol.jobs import Bundle, BundleReport, JobKey, Report
 from node.execution import loop, worker_pool
 from node.execution.plugins import Cadence
 from node.execution.roots import FolderRoots
 from node.execution.runner import LARGE_BUNDLE, Runner
 from node.execution.secrets import Secrets
-from plugins.api import Batch, RecordError, SinkContext
 from plugins.net import NetworkRules
 from plugins.registry import Registry
 from tests.node.execution.conftest import job

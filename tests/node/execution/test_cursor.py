@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from collect_node.plugin import Since
 from node.execution.plugins import Cadence
-from plugins.api import Since
 from tests.node.execution.conftest import Bench, job
 from tests.node.execution.test_pipeline import SMALL, Stores
 

@@ -16,6 +16,8 @@ from typing import Any, ClassVar, cast
 import msgspec
 import pytest
 
+from collect_node.plugin import Batch, ShardPlan
+from collect_node.schema.spec import Limits, TaskSpec
 from node.core.protocol.jobs import Job, JobKey, Report
 from node.execution.job import JobRun
 from node.execution.loop import Turn
@@ -24,11 +26,9 @@ from node.execution.plugins import Cadence, JobPlugins, PluginHost
 from node.execution.roots import FolderRoots
 from node.execution.runner import Runner
 from node.execution.secrets import Secrets
-from node.schema import Limits, TaskSpec
-from plugins.api import Batch, ShardPlan
-from plugins.files.csv import CsvCollector
-from plugins.files.jsonl import JsonlSink
-from plugins.files.store import NewLocalFile
+from plugins.files.formats.csv import CsvSource
+from plugins.files.formats.jsonl import JsonlSink
+from plugins.files.stores.store import NewLocalFile
 from plugins.net import NetworkRules
 from plugins.registry import Registry
 
@@ -98,7 +98,7 @@ class Place:
 
     async def run(self, job: Job) -> Report:
         registry = Registry()
-        registry.add("collector", "csv", CsvCollector)
+        registry.add("collector", "csv", CsvSource)
         registry.add("sink", "jsonl", FragileSink)
         loop = asyncio.get_running_loop()
         host = PluginHost(

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
+from collect_node.plugin import Permanent
+from collect_node.plugin.tree import Outside
 from node.backup.objects import new_keys
 from node.config.config import load
 from node.execution.roots import FolderRoots, roots_of
-from plugins.api import Permanent
-from plugins.files.store import FolderStore
-from plugins.tree import Outside
+from plugins.files.stores.store import FolderStore
 
 
 @pytest.fixture

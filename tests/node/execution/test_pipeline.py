@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 import pytest
 
+from collect_node.plugin import Permanent, Retryable
 from node.execution.job import GRACE, JobRun
 from node.execution.loop import StopReason
 from node.execution.plugins import Cadence
-from plugins.api import Permanent, Retryable
 from tests.node.execution.conftest import Bench, job
 from tests.node.execution.samples import CountSource, QueueSource, Store
 

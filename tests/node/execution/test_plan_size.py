@@ -4,9 +4,9 @@ import random
 
 import pytest
 
+from collect_node.plugin import Permanent, ShardPlan
 from node.execution.job import _check
 from node.transport.base import BULK_MESSAGE
-from plugins.api import Permanent, ShardPlan
 
 
 def test_a_plan_must_fit_into_a_message_when_it_is_compressed() -> None:

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from collect_node.plugin import Permanent
 from node.execution.roots import MARKER, FolderRoots, fingerprint, shared_fingerprint, split
-from plugins.api import Permanent
 
 
 @pytest.fixture

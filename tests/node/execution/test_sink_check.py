@@ -6,15 +6,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from collect_node.plugin import SinkHistory
 from node.core.protocol.jobs import Job, JobKey, TaskPast
 from node.execution.plugins import decode
 from node.execution.sink_check import RESUBMIT_WINDOW_MS, SinkFacts, TaskIdentity, find_conflict
-from plugins.api import SinkHistory
-from plugins.files.jsonl import JsonlSink
+from plugins.files.formats.jsonl import JsonlSink
 from tests.node.execution import conftest, samples
 from tests.node.execution.conftest import Bench, job
 from tests.node.execution.samples import QueueSource
-from tests.plugins.materials import jsonl_stored
+from tests.plugins.sample_data import jsonl_stored
 
 PAST = TaskPast((1000,), "request", last_run="r2", last_run_with_records="r2")
 OWN = TaskIdentity(created_ms=1000, request="request", generation=0, run="r2", after="r1")

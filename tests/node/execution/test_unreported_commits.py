@@ -2,7 +2,7 @@
 
 import pytest
 
-from plugins.api import Since
+from collect_node.plugin import Since
 from tests.node.execution.conftest import Bench, job
 from tests.node.execution.samples import CountSource, Store
 from tests.node.execution.test_pipeline import Stores

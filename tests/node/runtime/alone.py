@@ -16,7 +16,7 @@ from node.runtime.compaction import Pace
 from node.runtime.driver import CoreDriver
 from node.runtime.locks import Locks
 from node.runtime.storage import Storage
-from tests.node.core.desk import member, spec
+from tests.node.core.harness import member, spec
 from tests.node.wire import Wire
 
 A = NodeId("a")

@@ -13,7 +13,7 @@ from node.problems import Refused
 from node.runtime.health import CLEAR, Cause, Fitness, Lateness, StopConditions, deaf
 from node.security.keys import BOOT_FILE
 from node.service import Host
-from tests.node.core.desk import Desk
+from tests.node.core.harness import Desk
 from tests.node.host import host_of
 
 DISK = Cause("disk", "no disk", 0.0, fatal=True)

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from collect_node.plugin import Retryable
 from node.clock import boottime
 from node.core.protocol.jobs import Report
 from node.execution.plugin_context import TaskLocks
@@ -13,7 +14,6 @@ from node.execution.roots import FolderRoots
 from node.execution.runner import Runner
 from node.execution.secrets import Secrets
 from node.problems import Refused
-from plugins.api import Retryable
 from plugins.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import registry

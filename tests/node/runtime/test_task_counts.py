@@ -11,7 +11,7 @@ from node.runtime import task_counts
 from node.runtime.compaction import Compactor
 from node.runtime.task_counts import TaskCounts
 from state.storage.archive import Row, packed
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 from tests.node.host import host_of
 from tests.node.services.tasks.test_read import desk, ids, state_of
 from tests.node.services.turns import counted

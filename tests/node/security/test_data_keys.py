@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from collect_node.client.client import Client
 from node.app import App
 from node.cli.node_flags import parse, run_setup
-from node.client.client import Client
 from node.config.config import EncryptionConfig
 from node.files import CannotStart
 from node.security.data_keys import DataKeys, read_key

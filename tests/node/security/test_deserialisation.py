@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
-PACKAGES = ("gossip", "node", "plugins", "sharding", "state", "tui")
+PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "tui")
 MODULES = {
     "pickle",
     "marshal",

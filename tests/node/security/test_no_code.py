@@ -14,12 +14,12 @@ from node.cli.spec_files import read_specs
 from node.spec.check import SpecChecker
 from node.spec.problems import InvalidSpec
 from tests.fuzz.targets import TARGETS
-from tests.node.core.desk import Desk
+from tests.node.core.harness import Desk
+from tests.node.fake_plugins import facts, registry
 from tests.node.host import host_of, serve, url_of
-from tests.node.plugs import facts, registry
 
 NAMES = [
-    "os:system", "plugins.files.csv:CsvCollector", "collect_node.collectors", "file.__class__", "../file",
+    "os:system", "plugins.files.formats.csv:CsvSource", "collect_node.collectors", "file.__class__", "../file",
     "/usr/bin/env", "__import__('os')", "file\x00", "{0.__class__}", "file[extra]", "builtins", "",
 ]  # fmt: skip
 TEMPLATES = [

@@ -9,13 +9,14 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from node.schema import ProblemItem, TaskSpec
+from collect_node.schema.spec import TaskSpec
+from collect_node.schema.tasks import ProblemItem
 from node.spec.check import SpecChecker
 from node.spec.fields import check_fields, step
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec, Problems
 from plugins.transforms.fields import FieldsTransform
-from tests.node.plugs import facts, registry
+from tests.node.fake_plugins import facts, registry
 
 GOOD: dict[str, Any] = {"source": {"plugin": "files", "path": "in.csv"}, "sink": {"plugin": "log"}}
 
@@ -427,7 +428,7 @@ def test_only_the_first_hundred_errors_are_listed() -> None:
     many = {f"k{number}": 1 for number in range(20_000)}
     looked: list[str] = []
     with pytest.MonkeyPatch.context() as patch:
-        for module in ("node.spec.problems", "plugins.options"):
+        for module in ("node.spec.problems", "collect_node.plugin.options"):
             patch.setattr(f"{module}.nearest", lambda word, _words: looked.append(word))
         assert len(errors(many)) == 100
         many = {

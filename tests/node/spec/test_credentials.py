@@ -2,7 +2,7 @@ from typing import Any
 
 import pytest
 
-from node.schema import TaskSpec
+from collect_node.schema.spec import TaskSpec
 from node.spec.credentials import warnings
 
 

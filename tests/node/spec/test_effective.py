@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from node.schema import TaskSpec
+from collect_node.schema.spec import TaskSpec
 from node.spec.check import SpecChecker
 from node.spec.effective import REMEMBERED, decode_brief, decode_spec, remember
 from plugins.registry import Registry

@@ -9,7 +9,7 @@ import pytest
 from node.spec.check import SpecChecker
 from node.spec.plugins import files
 from node.spec.problems import InvalidSpec
-from tests.node.plugs import Store, facts, registry
+from tests.node.fake_plugins import Store, facts, registry
 from tests.node.spec.test_check import check, errors
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from node.schema import TenantPolicy
+from collect_node.schema.access import TenantPolicy
 from node.spec.check import MAX_DEPTH, Precedent, SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from node.schema import ProblemItem
+from collect_node.schema.tasks import ProblemItem
 from node.spec.check import Checked, SpecChecker
 from node.spec.problems import InvalidSpec
 from plugins.registry import Registry
-from tests.node.plugs import facts, registry
+from tests.node.fake_plugins import facts, registry
 
 GOOD: dict[str, Any] = {
     "name": "sales",

@@ -11,7 +11,7 @@ from node.core.protocol import messages
 from sharding.ids import parse
 from sharding.ownership import OwnershipConfig
 from state.replication.copies import ASK_INTERVAL, MAX_PAUSE
-from tests.node.core.desk import Desk, member, run_all, settle, spec
+from tests.node.core.harness import Desk, member, run_all, settle, spec
 
 CONFIG = OwnershipConfig.local()
 D = NodeId("d")

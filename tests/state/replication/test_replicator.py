@@ -14,7 +14,7 @@ from state.facts import FIRST_RUN, Part, RunFact
 from state.ledger import Change, Ledger
 from state.replication.messages import Send
 from state.replication.replicator import ACK_TIMEOUT, DISK_TIMEOUT, EVERY, MAX_OPEN, AckLatency
-from tests.node.core.desk import Desk, member, run_all, settle, spec
+from tests.node.core.harness import Desk, member, run_all, settle, spec
 
 
 def mesh(*names: str) -> list[Desk]:

@@ -4,12 +4,12 @@ from typing import Any
 
 import pytest
 
+from collect_node.schema.tasks import Band
 from node.core.protocol.jobs import Counts
 from node.core.task_view import TaskReader
-from node.schema import Band
 from sharding.ids import parse
 from state.facts import StreamProfile
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 
 
 class Feed:

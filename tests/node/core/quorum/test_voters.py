@@ -1,7 +1,7 @@
 """How many replicas vote on a task with `on_partition = "pause"`; a submit is checked against that number."""
 
 from gossip.member import State
-from tests.node.core.desk import Desk, member
+from tests.node.core.harness import Desk, member
 
 
 def test_a_new_member_counts_as_a_voter_before_it_is_in_an_electorate() -> None:

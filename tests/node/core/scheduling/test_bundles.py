@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from gossip.member import State
 from node.core.protocol import messages
 from node.core.protocol.jobs import Bundle, BundleReport, Counts, JobKey
-from tests.node.core.desk import Desk, facts_of, member, run_all, settle, spec
+from tests.node.core.harness import Desk, facts_of, member, run_all, settle, spec
 
 
 @pytest.fixture

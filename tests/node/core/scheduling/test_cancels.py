@@ -3,12 +3,12 @@
 import pytest
 from msgspec import structs
 
+from collect_node.plugin import Since
 from gossip.identity import NodeId
 from gossip.member import State
 from node.core.protocol import messages
 from node.core.scheduling.run import PATIENCE
-from plugins.api import Since
-from tests.node.core.desk import Desk, facts_of, member, run_all, settle, spec
+from tests.node.core.harness import Desk, facts_of, member, run_all, settle, spec
 
 INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id", "start": 0}}
 

@@ -8,7 +8,7 @@ from node.services.tasks.dead_letters import lease_is_lost
 from sharding.ids import parse
 from sharding.ownership import Token
 from state.merge import letters_of
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from sharding.ids import parse
 from state import facts as model
 from state import merge
 from state.facts import Cleared, RunFact
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 
 RUNS = ("20260101T000000Z-000001-letters-a", "20260101T000000Z-000002-letters-b")
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.node.core.desk import Desk, member, settle, spec
+from tests.node.core.harness import Desk, member, settle, spec
 
 
 @pytest.mark.parametrize("plugin", ["solo", "many"])

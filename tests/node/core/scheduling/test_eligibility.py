@@ -5,7 +5,7 @@ import pytest
 
 from gossip.identity import NodeId
 from node.core.scheduling.eligibility import Needs
-from tests.node.core.desk import Desk, facts_of, member
+from tests.node.core.harness import Desk, facts_of, member
 
 B = NodeId("b")
 

@@ -4,7 +4,7 @@ import pytest
 
 from node.core.protocol.jobs import Counts
 from state.facts import Drops
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 
 LOCAL_DATES: Drops = {"no value in 'day' that can be compared with the range": (3, "31.01.2024", False)}
 AGAIN = "20991231T000000Z-000001-submit-x"

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gossip.member import State
 from node.core.scheduling import steward
-from tests.node.core.desk import Desk, facts_of, member, spec
+from tests.node.core.harness import Desk, facts_of, member, spec
 
 
 def lines_a_shard(count: int) -> float:

@@ -2,11 +2,11 @@
 
 import pytest
 
+from collect_node.schema.tasks import Run
 from node.core.protocol.jobs import Counts, Job
 from node.core.task_view import TaskReader
-from node.schema import Run
 from sharding.ids import parse
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 
 
 def seen(desk: Desk, task: str) -> Run:

@@ -8,7 +8,7 @@ from node.core.protocol.jobs import Job, position_digest
 from node.core.scheduling.results import MAX_REPEATS
 from node.core.scheduling.run_start import covered_by
 from state.facts import FIRST_RUN, Part
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 
 INCREMENTAL = {"mode": "incremental", "incremental": {"field": "n"}}
 

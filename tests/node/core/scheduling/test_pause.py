@@ -12,7 +12,7 @@ from node.core.quorum.quorum import LeaseConfig
 from node.core.task_view import TaskReader
 from sharding.ids import parse
 from sharding.ownership import OwnershipConfig
-from tests.node.core.desk import WALL, Desk, member, settle, spec
+from tests.node.core.harness import WALL, Desk, member, settle, spec
 
 TTL = 5.0
 PACE = 0.1

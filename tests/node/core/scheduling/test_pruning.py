@@ -14,7 +14,7 @@ from node.services.verify.outputs import _written
 from state import merge
 from state.snapshot import Kept
 from tests.bench import counts
-from tests.node.core.desk import Desk, member, spec
+from tests.node.core.harness import Desk, member, spec
 
 RANGE = {"mode": "range", "range": {"field": "n", "from": 0, "to": 1000}}
 INCREMENTAL = {"mode": "incremental", "incremental": {"field": "n"}}

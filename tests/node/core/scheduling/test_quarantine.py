@@ -3,7 +3,7 @@
 from typing import Any
 
 from node.core.protocol.jobs import WORKER_DIED
-from tests.node.core.desk import Desk, run_all, spec
+from tests.node.core.harness import Desk, run_all, spec
 from tests.node.core.scheduling.test_run_takeover import dead
 from tests.node.core.scheduling.test_takeover import mesh, steward_of
 

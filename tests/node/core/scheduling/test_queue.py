@@ -5,11 +5,11 @@ from collections import Counter
 
 import pytest
 
+from collect_node.schema.spec import Limits, Retry
 from node.core.scheduling.queue import Backlog
 from node.core.scheduling.rate_share import concurrent, rate_share
 from node.core.scheduling.retry_delay import retry_delay
-from node.schema import Limits, Retry
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 
 
 class Thing:

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from tests.node.core.desk import Desk, member, run_all, settle, spec
+from tests.node.core.harness import Desk, member, run_all, settle, spec
 
 ALL = [f"s{number}" for number in range(12)]
 

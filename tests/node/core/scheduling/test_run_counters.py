@@ -1,7 +1,7 @@
 """What a node has done is counted by tenant, and no count decreases."""
 
 from node.core.protocol.jobs import Counts
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 
 
 def test_runs_and_records_are_counted_by_tenant() -> None:

@@ -2,11 +2,11 @@
 
 import pytest
 
+from collect_node.plugin import ShardPlan, Since
 from node.core.protocol.jobs import Counts, DeadLetter
-from plugins.api import ShardPlan, Since
 from state import merge
 from state.facts import FIRST_RUN
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from node.core.task_view import TaskReader
 from node.core.user_facts import run_name
 from sharding.ids import parse
 from state.facts import FIRST_RUN, Ended, Fact, Finished, RunFact, Totals, Wish, key_of
-from tests.node.core.desk import WALL, Desk, member, run_all, settle, spec
+from tests.node.core.harness import WALL, Desk, member, run_all, settle, spec
 from tests.node.core.scheduling.test_pause import NAMES, TTL, Mesh
 from tests.node.core.scheduling.test_takeover import mesh, steward_of
 

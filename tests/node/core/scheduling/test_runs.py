@@ -8,7 +8,7 @@ from node.core.protocol.jobs import Counts, DeadLetter, Job, Report
 from node.core.task_view import TaskReader
 from sharding.ids import parse
 from state.facts import FIRST_RUN
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 
 RANGE = {"field": "day", "from": 0, "to": 30}
 

@@ -7,7 +7,7 @@ import pytest
 from node.core.user_facts import run_name, wish
 from node.spec.schedule import instant_name
 from sharding.ids import parse
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 
 
 @pytest.fixture

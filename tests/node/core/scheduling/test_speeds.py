@@ -4,10 +4,10 @@ from collections import Counter
 
 import pytest
 
+from collect_node.plugin import ShardPlan
 from gossip.identity import NodeId
 from node.core.scheduling.speeds import Speeds
-from plugins.api import ShardPlan
-from tests.node.core.desk import Desk, member, run_all, spec
+from tests.node.core.harness import Desk, member, run_all, spec
 
 
 def chosen(speeds: Speeds, **seconds: float) -> Counter[str]:

@@ -8,7 +8,7 @@ from node.core.protocol import messages
 from node.core.scheduling.executor import HOLDING_INTERVAL
 from sharding.ownership import OwnershipConfig
 from state.facts import StewardClaim, key_of
-from tests.node.core.desk import Desk, member, run_all, settle, spec
+from tests.node.core.harness import Desk, member, run_all, settle, spec
 
 OWNERSHIP = OwnershipConfig(takeover_delay=2.0, stable_after=10.0)
 

@@ -3,7 +3,7 @@
 import pytest
 
 from node.core.scheduling.state import FEW
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 from tests.node.core.scheduling.test_runs import RANGE, finish, range_run
 
 

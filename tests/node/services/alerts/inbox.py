@@ -8,8 +8,8 @@ from typing import Any
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from node.client.alerts import AlertStatus
-from node.client.client import Client, encode
+from collect_node.client.client import Client, encode
+from collect_node.schema.alerts import AlertStatus
 from tests.scenarios.mesh import until
 
 

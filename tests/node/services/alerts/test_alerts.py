@@ -12,17 +12,17 @@ from typing import Any
 
 import pytest
 
+from collect_node.client.client import Client, ProblemError, encode
+from collect_node.plugin import PluginContext
+from collect_node.schema.alerts import Alert, AlertSetup, Silence
 from node.cli.app import run
-from node.client.alerts import Alert, AlertSetup, Silence
-from node.client.client import Client, ProblemError, encode
 from node.execution.secrets import Secrets
 from node.service import Service
 from node.services import SERVICES
 from node.services.alerts.delivery import Courier, Undelivered
 from node.services.alerts.messages import Message
 from node.services.alerts.settings import Receiver
-from plugins.api import PluginContext
-from plugins.bench import BenchCollector
+from plugins.bench import BenchSource
 from plugins.net import NetworkRules
 from plugins.registry import Registry
 from tests.node.running import RunningNode, over, ready
@@ -37,7 +37,7 @@ class Worried(Service):
         return list(WARNINGS)
 
 
-class Grumbler(BenchCollector):
+class Grumbler(BenchSource):
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         await context.alert(f"the key expires in {context.options.records} days", critical=True)

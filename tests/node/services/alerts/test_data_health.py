@@ -7,8 +7,9 @@ from typing import Any
 import aiohttp
 import pytest
 
-from node.client.client import Client, encode
-from node.schema import MeshHealth, Task
+from collect_node.client.client import Client, encode
+from collect_node.schema.cluster import MeshHealth
+from collect_node.schema.tasks import Task
 from tests.node.running import RunningNode, ready
 from tests.node.services.alerts.inbox import configure, firing
 from tests.node.services.alerts.test_alerts import collect

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import asdict, replace
 
-from node.causes import common_part
-from node.client.alerts import AlertExample, AlertGroup, AlertStatus, Delivery, Silence
+from collect_node.schema.alerts import AlertExample, AlertGroup, AlertStatus, Delivery, Silence
+from node.error_summary import common_part
 from node.services.alerts import lifecycle
 from node.services.alerts.log import AlertEntry
 from node.services.alerts.messages import summary

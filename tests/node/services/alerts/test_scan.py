@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from node.client.client import Client
+from collect_node.client.client import Client
 from tests.node.running import RunningNode, over, ready
 from tests.node.services.alerts.inbox import configure, firing
 from tests.scenarios.mesh import until

@@ -10,7 +10,7 @@ from node.core.protocol.jobs import Counts
 from node.services.alerts import stalls
 from node.services.alerts.scan import Scan
 from node.services.alerts.settings import SETTINGS
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 from tests.node.host import host_of
 
 STREAM: dict[str, Any] = {"source": {"plugin": "solo", "idle": "never"}, "mode": "incremental"}

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from node.schema import AuditEntry
+from collect_node.schema.access import AuditEntry
 from node.services.audit import chain as chains
 from node.services.audit.chain import Chain, Changed
 

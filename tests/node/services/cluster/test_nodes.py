@@ -12,7 +12,7 @@ from node.problems import Refused
 from node.services.cluster import nodes as nodes_module
 from node.services.cluster.nodes import Nodes
 from node.services.cluster.warnings import absent_concerns
-from tests.node.core.desk import Desk, member, run_all, settle
+from tests.node.core.harness import Desk, member, run_all, settle
 from tests.node.host import host_of
 
 B = NodeId("b")

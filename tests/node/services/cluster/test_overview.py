@@ -8,7 +8,7 @@ import pytest
 from gossip.member import Member, State
 from node.services.cluster import health
 from node.services.cluster.overview import Overview
-from tests.node.core.desk import Desk, member
+from tests.node.core.harness import Desk, member
 from tests.node.host import host_of
 from tests.node.wire import Wire
 

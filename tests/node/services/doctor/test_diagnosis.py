@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from node.client.client import Client
+from collect_node.client.client import Client
+from collect_node.schema.cluster import Diagnosis
 from node.execution.roots import MARKER
-from node.schema import Diagnosis
 from node.services.doctor.diagnosis import Examination, diagnose
 from node.services.doctor.service import _days_left
 from tests.node.running import RunningNode, ready

@@ -5,8 +5,8 @@ from typing import Any, cast
 
 import pytest
 
+from collect_node.client import connection
 from gossip.identity import NodeId
-from node.client import connection
 from node.membership.membership import Membership
 from node.problems import Refused
 from node.security.keyring import KeyRing

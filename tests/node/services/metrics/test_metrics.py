@@ -14,14 +14,14 @@ from prometheus_client import Metric as Family
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as open_metrics
 from prometheus_client.parser import text_string_to_metric_families as text_format
 
-from node.client.client import Client
+from collect_node.client.client import Client
+from collect_node.schema.tasks import Task
 from node.core.scheduling.run_counters import RunCounters
-from node.schema import Task
 from node.service import Metric, Service
 from node.services import SERVICES
 from node.services.metrics.exposition import MOST, Exposition
 from node.services.tasks.metrics import metrics_of
-from tests.node.core.desk import Desk
+from tests.node.core.harness import Desk
 from tests.node.host import host_of
 from tests.node.running import RunningNode, over, ready
 

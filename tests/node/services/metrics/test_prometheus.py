@@ -12,7 +12,7 @@ from typing import Any
 
 import yaml
 
-from node.client.client import Client
+from collect_node.client.client import Client
 from node.execution.cache import TenantCache
 from node.services.metrics.exposition import MOST
 from tests.docs.blocks import DOCS, blocks

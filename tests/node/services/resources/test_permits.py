@@ -13,8 +13,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from node.client.client import Client, encode
-from node.client.resources import ResourceUse
+from collect_node.client.client import Client, encode
+from collect_node.schema.cluster import ResourceUse
 from node.execution.plugin_context import Unlimited
 from node.execution.shared_rate import SharedRate
 from node.services.resources.adaptive_limit import AdaptiveLimit

@@ -8,7 +8,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from node.client.client import Client, ProblemError, encode
+from collect_node.client.client import Client, ProblemError, encode
 from node.execution.plugin_context import Unlimited
 from node.execution.shared_rate import SharedRate
 from node.problems import Refused

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from collect_node.client.client import Client, ProblemError, encode
+from collect_node.plugin import Permanent, Retryable
+from collect_node.schema.cluster import Allocation, ResourceUse
 from node.cli.app import run
 from node.cli.failures import OK, USAGE
-from node.client.client import Client, ProblemError, encode
-from node.client.resources import Allocation, ResourceUse
 from node.execution.shared_rate import TenantResources
-from plugins.api import Permanent, Retryable
 from tests.node.running import RunningNode, over, ready
 from tests.node.services.tenants.conftest import SMALL, create
 from tests.scenarios.mesh import until

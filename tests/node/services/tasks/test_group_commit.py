@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from collect_node.schema.access import TenantPolicy
 from node.problems import Refused
-from node.schema import TenantPolicy
 from node.services.tasks.group_commit import MOST, SINCE
 from node.services.tasks.router import Submitted, TaskRouter
 from plugins.registry import Registry

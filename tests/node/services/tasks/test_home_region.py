@@ -6,11 +6,11 @@ from typing import Any
 import msgspec
 import pytest
 
+from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from gossip.member import Member
 from node.problems import Refused, refuse
 from node.runtime.calls import Operation, Routes, at_once
-from node.schema import TaskSpec
 from node.services.tasks.home_region import (
     MAX_TARGETS,
     MEASURED_EVERY,
@@ -25,7 +25,7 @@ from node.spec.check import Checked
 from plugins.net import NetworkRules
 from sharding.ids import parse
 from sharding.slots import region_of
-from tests.node.core.desk import Desk, member, settle
+from tests.node.core.harness import Desk, member, settle
 from tests.node.transport.kit import until
 from tests.node.wire import Wire
 

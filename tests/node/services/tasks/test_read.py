@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
+from collect_node.schema.tasks import TASK_STATES
 from node.core.task_view import TaskReader
 from node.runtime.compaction import Compactor, Pace
 from node.runtime.storage import Storage
-from node.schema import TASK_STATES
 from node.services.tasks import read
 from node.services.tasks.read import NO_STEWARD, TaskReads, why
 from sharding.ids import parse
-from tests.node.core.desk import Desk, spec
+from tests.node.core.harness import Desk, spec
 from tests.node.host import archive
 from tests.node.services.turns import counted
 

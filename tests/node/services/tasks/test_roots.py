@@ -4,13 +4,13 @@ from pathlib import Path
 
 import msgspec
 
+from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from node.core.task_view import TaskReader
-from node.schema import TaskSpec
 from node.services.tasks.roots import TaskRoots, paths_of
 from plugins.registry import Registry
 from sharding.ids import parse
-from tests.node.core.desk import Desk, facts_of, member, spec
+from tests.node.core.harness import Desk, facts_of, member, spec
 from tests.node.host import host_of
 
 

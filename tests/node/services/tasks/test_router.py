@@ -15,7 +15,7 @@ from node.problems import Refused, refuse
 from node.security.roster import Entry
 from node.services.tasks.router import Query, TaskRouter
 from sharding.ids import TaskId
-from tests.node.core.desk import Desk, member, settle, spec
+from tests.node.core.harness import Desk, member, settle, spec
 from tests.node.host import host_of
 from tests.node.wire import Wire
 

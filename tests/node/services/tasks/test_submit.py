@@ -9,16 +9,16 @@ from typing import Any
 import msgspec
 import pytest
 
+from collect_node.schema.tasks import Task
 from node.core import user_facts
 from node.problems import Refused
-from node.schema import Task
 from node.service import Host
 from node.services.tasks.control import Controls
 from node.services.tasks.read import TaskReads, why
 from node.services.tasks.submit import Submits
 from node.services.tasks.write import TaskWrites
 from state.facts import Wish
-from tests.node.core.desk import Desk, member, run_all, settle, spec
+from tests.node.core.harness import Desk, member, run_all, settle, spec
 from tests.node.host import host_of
 from tests.node.wire import Wire
 

@@ -3,8 +3,8 @@
 from msgspec.structs import replace
 
 from node.services.tasks.timeline import timeline
-from tests.node.core.desk import spec
 from tests.node.core.forecast.test_past_runs import Feed
+from tests.node.core.harness import spec
 
 
 def test_changes_are_told_without_the_options_of_plugins() -> None:

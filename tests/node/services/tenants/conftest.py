@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from node.client.client import Client, encode
-from node.schema import Tenant
+from collect_node.client.client import Client, encode
+from collect_node.schema.access import Tenant
 from tests.node.running import RunningNode, ready
 
 SMALL: dict[str, Any] = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from collect_node.client.client import Client, ProblemError, encode
 from node.cli.app import run
-from node.client.client import Client, ProblemError, encode
 from plugins.registry import Registry
 from tests.node.running import RunningNode, over
 from tests.node.services.alerts.inbox import configure, firing

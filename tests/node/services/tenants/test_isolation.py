@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 
-from node.client.client import Client, ProblemError
-from node.execution.isolation import TenantRules, roots_for
+from collect_node.client.client import Client, ProblemError
+from collect_node.schema.access import TenantPolicy
 from node.execution.roots import FolderRoots
-from node.schema import TenantPolicy
+from node.execution.sandbox import TenantRules, roots_for
 from plugins.net import NetworkRules
 from tests.node.running import RunningNode, over
 from tests.node.services.tenants.conftest import change, copying, create

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from node.client.client import Client, ProblemError, encode
+from collect_node.client.client import Client, ProblemError, encode
+from collect_node.schema.access import TenantPolicy
 from node.problems import Refused
 from node.runtime.quotas import DAY, Quotas
-from node.schema import TenantPolicy
 from node.services.tenants.daily import DailyCounts
-from node.services.tenants.portions import portions
+from node.services.tenants.quota_shares import portions
 from tests.node.running import RunningNode, over, ready
 from tests.node.services.tenants.conftest import SMALL, YEARLY, change, create
 from tests.node.transport.kit import until

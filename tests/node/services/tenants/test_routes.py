@@ -10,9 +10,10 @@ from typing import NamedTuple
 import pytest
 from aiohttp import ClientSession
 
+from collect_node.client.client import Client, ProblemError, encode
+from collect_node.schema.access import ROLES
+from collect_node.schema.tasks import Task
 from node.api.route import Route
-from node.client.client import Client, ProblemError, encode
-from node.schema import ROLES, Task
 from tests.node.api.conftest import ROUTES
 from tests.node.running import RunningNode, over
 from tests.node.services.tenants.conftest import SMALL, YEARLY, copying, create

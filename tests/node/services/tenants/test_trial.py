@@ -7,7 +7,7 @@ import pytest
 from aiohttp import ClientSession
 from redis import Redis
 
-from node.client.client import Client, ProblemError, encode
+from collect_node.client.client import Client, ProblemError, encode
 from node.execution.trial import FIELDS, LONGEST, QUEUE, RECORDS, Sample
 from node.services.tasks.trial import AT_ONCE
 from tests.node.running import RunningNode

@@ -18,7 +18,7 @@ from node.services.verify.archives import ArchiveCheck
 from node.services.verify.verifier import Verifier
 from state.snapshot import Kept
 from state.storage.archive import Rotten, Row, packed, unpacked
-from tests.node.core.desk import member
+from tests.node.core.harness import member
 from tests.node.host import archive
 from tests.node.runtime.alone import LoneNode
 from tests.node.transport.kit import until

@@ -8,14 +8,14 @@ from typing import Any
 import msgspec
 import pytest
 
+from collect_node.plugin.testing import FolderRoots
 from node.services.verify.outputs import Answers, check
-from plugins.files.sink import MANIFEST
-from plugins.files.store import FolderStore
-from plugins.testing import FolderRoots
+from plugins.files.stores.store import FolderStore
+from plugins.files.writing.sink import MANIFEST
 from sharding.ids import parse
-from tests.node.core.desk import Desk, facts_of, spec
+from tests.node.core.harness import Desk, facts_of, spec
 from tests.node.host import archive, host_of
-from tests.plugins.test_file_sinks import R1, R2, ROWS, run_of
+from tests.plugins.files.test_file_sinks import R1, R2, ROWS, run_of
 
 SOUND = {"runs": {R1: 30, R2: 3}, "parts": 2, "problems": [], "repaired": False}
 

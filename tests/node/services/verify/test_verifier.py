@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
+from collect_node.client.client import Client
+from collect_node.schema.tasks import Finding, VerifySummary
 from gossip.identity import NodeId
 from node.cli.app import run
-from node.client.client import Client
 from node.execution.roots import FolderRoots
 from node.problems import refuse
-from node.schema import Finding, VerifySummary
 from node.services.verify.verifier import Verifier
-from tests.node.core.desk import member
+from tests.node.core.harness import member
 from tests.node.running import RunningNode, over
 from tests.node.runtime.alone import LoneNode
 from tests.node.transport.kit import until

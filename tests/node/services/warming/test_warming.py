@@ -6,12 +6,12 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from collect_node.client.client import Client
+from collect_node.schema.access import TenantPolicy
 from node.app import App
-from node.client.client import Client
 from node.core.scheduling.task import LiveTask
-from node.schema import TenantPolicy
 from node.services.warming import service
-from tests.node.core.desk import spec
+from tests.node.core.harness import spec
 from tests.node.host import host_of
 from tests.node.running import local_config, ready
 from tests.node.services.tasks.test_router import node_of

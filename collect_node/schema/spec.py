@@ -1,0 +1,295 @@
+"""What a user submits: the tables and keys of a task file."""
+
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from collect_node.plugin.options import about
+
+NAME = Meta(pattern=r"^[a-z0-9-]{1,63}$(?!\n)", title="name")
+Name = Annotated[str, NAME]
+TASK_NAME = Meta(pattern=r"^[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})?$(?!\n)", title="name")
+TaskName = Annotated[str, TASK_NAME]
+"""The task for one of several `sinks` is named NAME.SINK."""
+Region = Annotated[str, Meta(pattern=r"^[a-z0-9]{1,9}$(?!\n)")]
+Count = Annotated[int, Meta(ge=1, le=1_000_000_000)]
+
+
+def _amount(title: str, about: str, pattern: str, **more: float) -> Meta:
+    """Describes text in this form, or a number."""
+    schema = {"type": ["string", "number"], "pattern": pattern, "minimum": 0, **more}
+    return Meta(title=title, description=about, extra_json_schema=schema)
+
+
+_DURATION = "duration", 'Text such as "250ms", "10m" or "1d", or a number of seconds.'
+_SIZE = "size", 'Text such as "64MiB" or "500kB", or a number of bytes.'
+_RATE = "rate", 'Text such as "50/s" or "600/m", or a number per second.'
+_POSITIVE = r"^[0-9]*[1-9][0-9]*(\.[0-9]+)?"
+Seconds = Annotated[float, _amount(*_DURATION, r"^([0-9]+(\.[0-9]+)? *(ms|s|m|h|d|w) *)+$")]
+Timeout = Annotated[float, _amount(*_DURATION, _POSITIVE + " *(ms|s|m|h|d|w)$", exclusiveMinimum=0)]
+Bytes = Annotated[int, Meta(le=1 << 30), _amount(*_SIZE, _POSITIVE + " *([kKMGT]i?)?[bB]?$", minimum=1)]
+PerSecond = Annotated[float, _amount(*_RATE, _POSITIVE + " */ *(ms|s|sec|m|min|h|d)$", exclusiveMinimum=0)]
+Volume = Annotated[
+    int, Meta(ge=0, le=1 << 60), _amount(*_SIZE, r"^[0-9]{1,6}(\.[0-9]+)? *([kKMGT]i?)?[bB]?$")
+]
+Bound = Annotated[
+    str | int | float, Meta(title="value", description="An instant (RFC 3339), a number, or text.")
+]
+Step = Annotated[
+    str | int | float,
+    Meta(title="step", description='A duration, "day", "week", "month", "quarter", "year", or a number.'),
+]
+MOST_SINKS = 64
+PluginTable = dict[str, Any]
+"""The key `plugin`, for sinks also `key` and `mode`, and the plugin's own options. A secret stays `{secret = NAME}`."""
+SinkTables = Annotated[
+    list[PluginTable],
+    about(
+        "Where the records go: `plugin`, its options, and for some plugins `key` and `mode`. One table, or a "
+        "list of tables. Required, unless there are `sinks`.",
+        [{"plugin": "jsonl", "path": "out/sales"}],
+        max_length=MOST_SINKS,
+        extra_json_schema={"type": ["object", "array"]},
+    ),
+]
+
+
+class RangeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Which part of the data to collect. Required if `mode` is `"range"`."""
+
+    field: Annotated[str, about("The field of a record that the range applies to.", "time_hour")]
+    from_: Annotated[Bound, about("Where the range begins. This value is included.", "2013-03-01")] = (
+        msgspec.field(name="from")
+    )
+    to: Annotated[Bound, about("Where the range ends. This value is not included.", "2013-04-01")]
+    step: Annotated[Step | None, about("The length of the parts that the range is cut into.", "week")] = None
+
+
+class IncrementalSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """How to find the records that are new since the last run. Required if `mode` is `"incremental"`.
+
+    A queue and a change stream need no such table.
+    """
+
+    field: Annotated[str, about("A field that grows, such as a change time or an id.", "updated_at")]
+    start: Annotated[
+        Bound | None, about("Where the first run begins. By default it reads everything.", "2024-01-01")
+    ] = None
+    lag: Annotated[
+        Seconds | None,
+        about(
+            "How far each run goes back before the last value, to find records that arrived late. "
+            "Every sink needs a `key`.",
+            "1m",
+        ),
+    ] = None
+
+
+class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """How fast the task may run, and how much at once."""
+
+    rate: Annotated[
+        PerSecond | None,
+        about("Records a second on all nodes together. The source `http` counts requests.", "50/s"),
+    ] = None
+    rate_key: Annotated[
+        Name | None,
+        about(
+            "All tasks with this key share one rate: the setting `rates.KEY`, or else `rate`. "
+            "They also share the setting `concurrency.KEY`.",
+            "shop",
+        ),
+    ] = None
+    concurrency: Annotated[
+        Count | None, about("Shards that run at once. By default all of them; with a `rate`, 8.", 4)
+    ] = None
+    shards: Annotated[
+        Count | None,
+        about(
+            "How many parts to cut a run into. By default four for each node. A range uses its `step`.", 16
+        ),
+    ] = None
+    timeout: Annotated[
+        Timeout | None,
+        about(
+            "How long one attempt of a shard may take. The next attempt continues from the last commit.",
+            "30m",
+        ),
+    ] = None
+    batch_records: Annotated[
+        Count | None, about("Records that are read and written together. By default 2000.", 500)
+    ] = None
+    batch_bytes: Annotated[Bytes | None, about("The size of a batch. By default 1 MiB.", "4MiB")] = None
+
+
+class Retry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """When to try again after a temporary failure, such as a broken connection."""
+
+    strategy: Annotated[
+        Literal["fixed", "linear", "exponential"],
+        about("`fixed` keeps the delay, `linear` adds `delay` each time, `exponential` doubles it.", "fixed"),
+    ] = "exponential"
+    attempts: Annotated[
+        int,
+        about("Attempts without any progress before a shard fails, the first included.", 20, ge=1, le=1000),
+    ] = 9
+    delay: Annotated[Seconds, about("The first delay.", "5s")] = 1.0
+    max_delay: Annotated[Seconds, about("The longest delay.", "10m")] = 300.0
+
+
+class PlacementSpec(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True
+):
+    """Which nodes may run the task. By default every node that has its plugins, secrets and folders."""
+
+    region: Annotated[Region | None, about("Keep the task in this region and run it there.", "eu")] = None
+    zone: Annotated[str | None, about("Only nodes in this zone.", "rack-2")] = None
+    nodes: Annotated[list[str], about("Only these nodes, by name or id.", ["berlin"])] = []
+    labels: Annotated[
+        dict[str, str], about("Only nodes that have all these labels in `node.toml`.", {"disk": "ssd"})
+    ] = {}
+
+
+class Errors(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """What happens to a record that cannot be read or written."""
+
+    dead_letters: Annotated[
+        bool, about("`true` puts the record aside as a dead letter. `false` makes the run fail.", False)
+    ] = True
+    max: Annotated[
+        int, about("The run fails if it has more dead letters than this.", 100, ge=0, le=100_000_000)
+    ] = 10_000
+
+
+class Expect(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """What you expect of each run."""
+
+    records: Annotated[
+        Annotated[int, Meta(ge=0)] | None,
+        about(
+            "The minimum number of records. A run with fewer fails, and the earlier result stays. `0` allows an empty "
+            "result. Without this key, a full run may be empty only if nothing is published yet.",
+            1000,
+        ),
+    ] = None
+    max_records: Annotated[
+        Count | None, about("A run that reads more records is published, and raises an alert.", 50_000)
+    ] = None
+    deadline: Annotated[
+        Timeout | None,
+        about(
+            "A run must end within this time of being due. It goes before other tasks of its tenant and priority. "
+            "A later end raises an alert.",
+            "30m",
+        ),
+    ] = None
+    anomalies: Annotated[bool, about("`false`: do not compare a run with earlier runs.", False)] = True
+    consumed: Annotated[
+        bool,
+        about(
+            "`true`: another program moves or deletes the published records, so the task does not stop if they are "
+            "missing from its sink.",
+            True,
+        ),
+    ] = False
+
+
+class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """A task. It is stored and returned in its canonical form: durations in seconds, rates per second, sinks as a
+    list, and no key that has its default value.
+    """
+
+    source: Annotated[
+        PluginTable,
+        about(
+            "Where the records come from: `plugin`, and the options of that plugin.",
+            {"plugin": "csv", "path": "sales.csv"},
+        ),
+    ]
+    sink: SinkTables
+    name: Annotated[
+        TaskName | None, about("Your name for the task: lower-case letters, digits, hyphens.", "weather")
+    ] = None
+    tenant: Annotated[
+        Name, about("The tenant that owns the task. Each tenant has its own task names.", "sales")
+    ] = "default"
+    isolated: Annotated[
+        bool,
+        about(
+            "The task uses only the folders, networks and secrets of its tenant. The node sets this key.",
+            True,
+        ),
+    ] = False
+    mode: Annotated[
+        Literal["full", "incremental", "range"],
+        about(
+            "`full`: everything. `incremental`: what is new since the last run. `range`: one part of the data.",
+            "range",
+        ),
+    ] = "full"
+    priority: Annotated[
+        int, about("Within a tenant, tasks with a higher number go first.", 7, ge=0, le=9)
+    ] = 5
+    schedule: Annotated[
+        str | None,
+        about("When to run: five-field cron, or `every` and a duration. By default once, now.", "every 5m"),
+    ] = None
+    timezone: Annotated[str, about("The time zone of a cron schedule.", "Europe/Berlin")] = "UTC"
+    spread: Annotated[
+        Seconds | None,
+        about("Tasks with the same schedule start at different times, delayed by up to this long.", "10m"),
+    ] = None
+    overlap: Annotated[
+        Literal["skip", "queue"],
+        about(
+            "A run that is due while another is running: `skip` leaves it out, `queue` starts it afterwards.",
+            "queue",
+        ),
+    ] = "skip"
+    catch_up: Annotated[
+        Literal["none", "last", "all"],
+        about("Which missed runs to make up for after a pause or an outage. `all`: at most 1000.", "none"),
+    ] = "last"
+    on_partition: Annotated[
+        Literal["continue", "pause"],
+        about(
+            "In a network partition, `continue` runs on both sides, `pause` only on the majority side.",
+            "pause",
+        ),
+    ] = "continue"
+    incremental: IncrementalSpec | None = None
+    range: RangeSpec | None = None
+    transform: Annotated[
+        list[PluginTable],
+        about(
+            "Plugins that change the records on their way, in order.",
+            [{"plugin": "fields", "drop": ["notes"]}],
+            max_length=64,
+        ),
+    ] = []
+    limits: Limits = Limits()
+    retry: Retry = Retry()
+    placement: PlacementSpec = PlacementSpec()
+    errors: Errors = Errors()
+    expect: Expect = Expect()
+
+
+class NewTask(TaskSpec, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A task as a client sends it. Unknown keys are errors. A stored task may have keys of a later version."""
+
+
+class TaskFile(NewTask, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A task as a client creates it. It has either `sink` or `sinks`. Each of its `sinks` becomes a separate task,
+    named NAME.SINK.
+    """
+
+    sink: SinkTables = []
+    sinks: Annotated[
+        dict[Name, PluginTable],
+        about(
+            "Instead of `sink`: a table for each of several sinks. Each gets all records, at its own pace.",
+            {"archive": {"plugin": "jsonl", "path": "out/archive"}},
+            max_length=MOST_SINKS,
+        ),
+    ] = {}

@@ -1,0 +1,384 @@
+"""Tasks, runs, shards, dead letters and errors, as the API returns them."""
+
+from collections.abc import Collection
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled")
+TERMINAL = frozenset({"succeeded", "partial", "failed", "cancelled"})
+NO_NODE = "no node can run it"
+"""How the `reason` of a task begins while every node lacks something that the task needs."""
+QUARANTINED = "quarantined"
+"""Begins the reason of a task that was paused because it kept hanging or crashing its worker."""
+SHARD_STATES = ("pending", "leased", "running", "succeeded", "failed", "cancelled")
+
+
+class Records(msgspec.Struct):
+    """Numbers of records. `skipped`: dropped by a transform. `dead`: rejected, kept as dead letters. `dropped`: left
+    out by the source, by reason.
+    """
+
+    read: int = 0
+    written: int = 0
+    skipped: int = 0
+    dead: int = 0
+    dropped: dict[str, int] = {}
+
+
+class Anomaly(msgspec.Struct, frozen=True):
+    """What is unusual about a run. `cause`: the same words for all tasks. `text`: with the figures."""
+
+    cause: str
+    text: str
+
+
+class Band(msgspec.Struct, frozen=True):
+    """A prediction. Four out of five values fall between `low` and `high`."""
+
+    low: float
+    expected: float
+    high: float
+
+
+class Forecast(msgspec.Struct, kw_only=True):
+    """What earlier runs predict for the current run, or else for the next.
+
+    `records`: read from the source. `seconds`: its duration. `ends_in`: seconds from now; null if no run is planned.
+    `learning`: there are too few runs to find anomalies.
+    """
+
+    records: Band
+    seconds: Band
+    ends_in: Band | None
+    learning: bool
+
+
+class Run(msgspec.Struct, kw_only=True):
+    """One execution of a task. `shards`: how many are in which state. `progress`: 0 to 1. `rate`: records per
+    second. `new_fields`: for each stream, the fields that no earlier run has found, if the task has the transform
+    `schema`.
+    """
+
+    id: str
+    state: str
+    scheduled_at: str | None = None
+    started_at: str | None = None
+    finished_at: str | None = None
+    shards: dict[str, int] = {}
+    records: Records = msgspec.field(default_factory=Records)
+    bytes: int = 0
+    progress: float | None = None
+    rate: float | None = None
+    eta_s: float | None = None
+    error: str | None = None
+    new_fields: dict[str, list[str]] = {}
+    anomalies: list[Anomaly] = []
+
+
+class Pruned(msgspec.Struct):
+    """The runs that are no longer listed. `runs`: how many ended in which state. The sums cover the good runs."""
+
+    runs: dict[str, int]
+    records: Records
+    bytes: int
+
+
+class Task(msgspec.Struct, kw_only=True):
+    """A task and its latest run. `reason`: why it is in this state. `warnings`: what its owner should know.
+
+    `lag_s`: the age of a scheduled task's data, in seconds since its last good run began. `late_s`: seconds by which a
+    run is overdue. `last_run`, `last_error`: the state and error of the last run that has ended, even while the
+    next one is running. `dead_letters`: how many dead letters of any run still wait to be replayed or discarded.
+    """
+
+    id: str
+    name: str | None
+    tenant: str
+    region: str
+    mode: str
+    priority: int
+    state: str
+    reason: str | None
+    revision: int
+    created_at: str
+    updated_at: str
+    next_run_at: str | None
+    steward: str | None
+    spec: dict[str, Any]
+    run: Run | None
+    as_of: str
+    warnings: list[str] = []
+    forecast: Forecast | None = None
+    lag_s: float | None = None
+    late_s: float | None = None
+    pruned: Pruned | None = None
+    last_run: str | None = None
+    last_error: str | None = None
+    dead_letters: int = 0
+
+
+def is_selected(task: Task, action: str, states: Collection[str]) -> bool:
+    """Check whether an action on many tasks applies to a task that the filter `states` has listed.
+
+    The filter "failed" also lists scheduled tasks whose last run failed. Cleaning up failed tasks must not end them.
+    """
+    return action not in ("cancel", "delete") or not states or task.state in states
+
+
+class SubmitPlan(msgspec.Struct, kw_only=True):
+    """What a submit would do.
+
+    `does`: "create" a task, "run" the task that has this name, "nothing" if that task continues anyway, or "refuse" if
+    it has another spec; to change it, replace it. `task`: its id. `changes`: JSON pointer -> [value now, new value].
+    `runs_at`: when it runs first, null: at once. `ranges`: the missing parts of the range. `since`: where an
+    incremental run begins. `sinks`: where the records go.
+    """
+
+    name: str | None
+    tenant: str
+    does: Literal["create", "run", "nothing", "refuse"] = "create"
+    task: str | None = None
+    changes: dict[str, tuple[Any, Any]] = {}
+    runs_at: str | None = None
+    ranges: list[tuple[Any, Any]] | None = None
+    since: Any = None
+    sinks: list[str] = []
+    warnings: list[str] = []
+    anew: Annotated[bool, Meta(description="With the changes, the task would lose cursor and coverage.")] = (
+        False
+    )
+
+
+class Shard(msgspec.Struct, kw_only=True):
+    """One part of a run, executed by one node. `position`: how far its sinks have committed.
+
+    `seconds`: what its last attempt has spent in the source, at the rate limit, in the transforms and in the sinks.
+    """
+
+    id: str
+    run: str
+    state: str
+    node: str | None
+    token: list[Any] | None
+    attempt: int
+    from_: Any = msgspec.field(name="from")
+    to: Any
+    position: Any
+    records: Records
+    error: str | None
+    seconds: dict[str, float] = {}
+
+
+class Page(msgspec.Struct, kw_only=True):
+    """One page of a list. `next`: the cursor of the next page, or null. `partial`: no node answered for the
+    slots in `missing`. `unsorted`: too many match, so only the first 2000 of each node were sorted.
+    """
+
+    items: list[Any]
+    next: str | None = None
+    partial: bool = False
+    missing: list[str] = []
+    unsorted: bool = False
+
+
+class ProblemItem(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """One error in a request. `pointer`: a JSON pointer into the body. `value`: "***" for secrets.
+    `remedy`: what to do.
+    """
+
+    pointer: str
+    message: str
+    value: Any = None
+    allowed: Any = None
+    remedy: str | None = None
+
+
+class Problem(msgspec.Struct, kw_only=True):
+    """An error (RFC 9457). `state_changed`: whether the failed request changed anything."""
+
+    type: str
+    title: str
+    status: int
+    detail: str
+    request_id: str = ""
+    state_changed: bool = False
+    errors: list[ProblemItem] = []
+
+
+class RejectedLine(msgspec.Struct, kw_only=True):
+    """A line of a bulk submit that was refused. Lines count from 1."""
+
+    line: int
+    problem: Problem
+
+
+class BatchAnswer(msgspec.Struct, kw_only=True):
+    """The result of a bulk submit. `ids`: in the order of the lines, null for refused ones. `durability`:
+    disks that hold the tasks.
+    """
+
+    accepted: int
+    ids: list[str | None]
+    rejected: list[RejectedLine]
+    durability: int
+
+
+class ErrorEntry(msgspec.Struct, kw_only=True):
+    """A failed attempt of a shard, or a group of equal dead letters. `count`: how often. `at`: the last time."""
+
+    run: str
+    shard: str
+    step: str
+    code: str
+    reason: str
+    count: int
+    at: str
+    attempt: int = 0
+    node: str | None = None
+    retry_at: str | None = None
+
+
+class LogEntry(msgspec.Struct):
+    """Something that has happened to a task."""
+
+    at: str
+    text: str
+
+
+class FailureGroup(msgspec.Struct, kw_only=True):
+    """Tasks that failed for one cause. `cause`: with "…" where their errors differ. `tasks`: id -> name."""
+
+    cause: str
+    first_at: str
+    last_at: str
+    tasks: dict[str, str]
+
+
+class Failures(msgspec.Struct, kw_only=True):
+    """The causes of failures, the most common first. `more`: there were too many tasks to check them all."""
+
+    groups: list[FailureGroup]
+    more: bool = False
+
+
+class DeadLetterItem(msgspec.Struct, kw_only=True):
+    """A record that was rejected. Edit `record` and replay it with `retry`."""
+
+    version: int
+    id: str
+    task: str
+    run: str
+    shard: str
+    stream: str
+    position: Any
+    step: str
+    code: str
+    reason: str
+    attempts: int
+    at: str
+    record: Any
+
+
+class Coverage(msgspec.Struct, kw_only=True):
+    """How much of a range has been collected, in values of the field. Ranges are half-open and sorted.
+
+    `wanted`: the range of the task. `gaps`: the parts of it that are missing. `overlaps`: parts collected
+    more than once.
+    """
+
+    task: str
+    field: str | None
+    wanted: list[Any] | None
+    covered: list[list[Any]]
+    gaps: list[list[Any]]
+    overlaps: list[list[Any]]
+    cursor: Any = None
+
+
+class Why(msgspec.Struct, kw_only=True):
+    """Why a task does or does not progress. `reasons`: the most important first. `nodes`: the nodes that
+    cannot run it, and why. `errors`: one line for each cause.
+    """
+
+    task: str
+    state: str
+    reasons: list[str]
+    nodes: list[dict[str, Any]]
+    errors: list[str] = []
+
+
+class Finding(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """One difference that a verification found.
+
+    `kind`: log, archive, replica, content, part, manifest, records, coverage or store; "unchecked" if something
+    could not be read. `remedy`: what to do if it was not `repaired`.
+    """
+
+    kind: str
+    what: str
+    remedy: str = ""
+    node: str = ""
+    slot: str = ""
+    task: str = ""
+    file: str = ""
+    offset: int | None = None
+    repaired: bool = False
+
+
+class VerifySummary(msgspec.Struct, kw_only=True):
+    """How much a verification checked. `differences`: findings that were not repaired."""
+
+    nodes: int = 0
+    envelopes: int = 0
+    archived: int = 0
+    bytes: int = 0
+    slots: int = 0
+    tasks: int = 0
+    parts: int = 0
+    stores: list[str] = []
+    differences: int = 0
+    repaired: int = 0
+    unchecked: int = 0
+
+
+class VerifyLine(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """One line of a verification: its progress, a finding, or, in the last line, the summary."""
+
+    stage: str
+    done: int = 0
+    total: int = 0
+    finding: Finding | None = None
+    summary: VerifySummary | None = None
+
+
+class TaskPage(Page, kw_only=True):
+    """A page of tasks."""
+
+    items: list[Task]
+
+
+class DeadLetterPage(Page, kw_only=True):
+    """A page of dead letters."""
+
+    items: list[DeadLetterItem]
+
+
+class Deletion(msgspec.Struct, kw_only=True):
+    """What retention or an erasure has deleted from one task, or from the `tasks` of one bulk submit.
+
+    Without a task: `audit` entries of the tenant. `plan`: it was only counted.
+    `problem`: why some of it may still be there.
+    """
+
+    task: str | None = None
+    name: str | None = None
+    tenant: str | None = None
+    tasks: int = 0
+    runs: int = 0
+    records: int = 0
+    dead_letters: int = 0
+    audit: int = 0
+    plan: bool = False
+    problem: str | None = None

@@ -1,0 +1,49 @@
+"""Summarizes the errors of a task: one line for each cause, however many shards or records it hit."""
+
+import re
+from collections.abc import Iterable
+
+from collect_node.schema.tasks import ErrorEntry
+
+VARIES = re.compile(r"'[^']*'|\"[^\"]*\"|(?<![:/])/[^\s/][^\s:;,]*|\d+(?:[.,]\d+)*")
+
+
+def common_part(error: str) -> str:
+    """The error without the parts that vary for one cause: quoted names, paths, numbers, and the remedy."""
+    return VARIES.sub("…", error).partition("; ")[0]
+
+
+def describe_dead_letters(count: int, ref: str) -> str:
+    """Say how many dead letters a task has, and how to deal with them. `ref`: its name or id."""
+    return (
+        f"{count:,} dead letter{'' if count == 1 else 's'}; `collect retry {ref} --dead-letters` delivers the records "
+        f"that were set aside, and `collect errors {ref} --discard` deletes them"
+    )
+
+
+def causes(errors: Iterable[ErrorEntry]) -> list[str]:
+    groups: dict[tuple[str, str, bool], list[ErrorEntry]] = {}
+    for entry in errors:
+        cause = entry.reason if entry.attempt else entry.code  # the reason of a dead letter names its place
+        groups.setdefault((entry.step, cause, entry.attempt > 0), []).append(entry)
+    return [f"{_place(group)}: {group[0].reason}{_attempts(group)}" for group in groups.values()]
+
+
+def _place(group: list[ErrorEntry]) -> str:
+    first = group[0]
+    if first.attempt:
+        return f"{len(group)} shards" if len(group) > 1 else f"{first.step} {first.shard}".rstrip()
+    if first.step == "run":
+        return "the run"
+    count = sum(entry.count for entry in group)
+    example = ", for example" if len(group) > 1 else ""
+    return f"{count:,} record{'s' if count > 1 else ''} set aside by {first.step}{example}"
+
+
+def _attempts(group: list[ErrorEntry]) -> str:
+    """How often the shards were tried, and when the first of them is tried again."""
+    attempt = max(entry.attempt for entry in group)
+    again = min((entry.retry_at for entry in group if entry.retry_at), default=None)
+    return (f" (attempt {attempt})" if attempt else "") + (
+        f"; the next attempt is at {again}" if again else ""
+    )

@@ -1,0 +1,63 @@
+"""Gives the jobs of an isolated tenant their own folders, network rules and HTTP connections."""
+
+import ipaddress
+from typing import NamedTuple
+
+from collect_node.plugin import Permanent
+from collect_node.schema.access import TenantPolicy
+from node.execution.roots import FolderRoots
+from node.spec.tenant_grants import folders_for, grant_remedy
+from plugins.http.session import Web
+from plugins.net import NetworkRules
+
+
+class TenantRules(NetworkRules):
+    """An address that is not public must be allowed for both the node and the tenant."""
+
+    def __init__(self, node: NetworkRules, tenant: str, networks: tuple[str, ...]) -> None:
+        granted = list(map(ipaddress.ip_network, networks))
+        both = [
+            max(one, other, key=lambda network: network.prefixlen)
+            for one in node.allow
+            for other in granted
+            if one.overlaps(other)
+        ]
+        super().__init__(**{**node.arguments, "allow": both})
+        self._node, self._tenant = node, tenant
+
+    def check(self, host: str, address: str) -> None:
+        self._node.check(host, address)
+        if (reason := self.refusal(address)) is not None:
+            remedy = grant_remedy(self._tenant, "networks", address)
+            raise Permanent(
+                f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network"
+            )
+
+
+def roots_for(tenant: str, policy: TenantPolicy, roots: FolderRoots) -> FolderRoots:
+    return FolderRoots(folders_for(tenant, policy, roots.folders()), roots.private)
+
+
+class Sandbox(NamedTuple):
+    roots: FolderRoots
+    network: NetworkRules
+    web: Web
+
+
+class Sandboxes:
+    """The sandboxes of one process. Rules apply when a connection opens, so each rule set needs its own connections."""
+
+    def __init__(self, roots: FolderRoots, network: NetworkRules) -> None:
+        self._roots, self._network = roots, network
+        self._made: dict[object, Sandbox] = {}
+
+    def of(self, tenant: str, policy: TenantPolicy) -> Sandbox:
+        key = tenant, policy.roots, policy.networks
+        if key not in self._made:
+            rules = TenantRules(self._network, tenant, policy.networks)
+            self._made[key] = Sandbox(roots_for(tenant, policy, self._roots), rules, Web(rules))
+        return self._made[key]
+
+    async def close(self) -> None:
+        for sandbox in self._made.values():
+            await sandbox.web.close()

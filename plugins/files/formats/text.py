@@ -1,0 +1,94 @@
+"""Collects text files line by line, such as logs. A pattern may cut each line into fields."""
+
+import re
+from collections.abc import Iterator
+from itertools import filterfalse, repeat
+from re import _parser  # type: ignore[attr-defined]  # `re` has no public way to parse without compiling
+from typing import Annotated
+
+from collect_node.plugin import Permanent, Record
+from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, report_ignored
+from plugins.files.formats.line_source import LineReader, LineSource, lines_of
+from plugins.files.reading.source import BATCH, Chunk, FileOptions
+from plugins.files.stores.charset import is_text
+
+
+class LinesOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
+    field: Annotated[str, about("The field for the line.", "message")] = "line"
+    pattern: Annotated[
+        str,
+        about(
+            "A regular expression for whole lines. Its named groups become the fields, instead of `field`.",
+            r"(?P<ip>\S+) \S+ \S+ \[(?P<time>[^]]+)\] (?P<request>.*)",
+        ),
+    ] = ""
+    encoding: Annotated[str, about("The encoding of the text.", "latin-1")] = "utf-8"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not is_text(self.encoding):
+            raise InvalidOption(
+                "encoding", "is not known", allowed='the name of an encoding, such as "latin-1"'
+            )
+        try:
+            # Do not compile it: this runs in the node, and each wide character class takes milliseconds.
+            groups = _parser.parse(self.pattern).state.groupdict
+        except (re.error, OverflowError, RecursionError) as error:
+            raise InvalidOption("pattern", f"is not a regular expression: {error}") from None
+        if self.pattern and not groups:
+            raise InvalidOption(
+                "pattern", "has no named group", remedy="name the parts, as in (?P<ip>[0-9.]+)"
+            )
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+        yield from super().find_ignored(usage)
+        if self.pattern and self.field != "line":
+            yield report_ignored("field", "with pattern, whose groups name the fields")
+
+
+class TextReader(LineReader):
+    """Reads lines. Blank lines are skipped."""
+
+    format_name = "text"
+    options: LinesOptions
+
+    def _records(self, text: bytes, lines: int, chunk: Chunk) -> list[Record]:  # noqa: ARG002 -- for others
+        raw, field = lines_of(text, self.line_end), self.options.field
+        try:
+            found = [
+                *(
+                    map(bytes.decode, raw)
+                    if self.encoding == "utf-8"
+                    else map(str, raw, repeat(self.encoding))
+                )
+            ]
+        except UnicodeDecodeError:
+            found = [line for one in raw if (line := self._decoded(one, chunk)) is not None]
+        filled = filterfalse(str.isspace, found)
+        if not self.options.pattern:
+            return [{field: line.rstrip("\r\n")} for line in filled]
+        try:
+            match = re.compile(self.options.pattern).fullmatch
+        except re.error as error:  # such as a look-behind of variable width, which the parser accepts
+            raise Permanent(f"pattern is not a regular expression: {error}", code="options") from None
+        matches = [(line, match(line.rstrip("\r\n"))) for line in filled]
+        for line, one in matches:
+            if one is None:
+                self.reject(line.encode(self.encoding), "the line does not match the pattern", chunk)
+        return [one.groupdict() for _, one in matches if one is not None]
+
+    def _decoded(self, line: bytes, chunk: Chunk) -> str | None:
+        try:
+            return line.decode(self.encoding)
+        except UnicodeDecodeError:
+            self.reject(line, f"not {self.encoding} text; set the option encoding", chunk)
+            return None
+
+
+class LinesSource(LineSource):
+    """Lines of text files, such as logs, plain or compressed."""
+
+    Options = LinesOptions
+    Reader = TextReader
+    most = 4 * BATCH  # a record is small, so the overhead per batch matters
+    suffixes = (".log", ".txt")

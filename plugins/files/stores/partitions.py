@@ -1,0 +1,149 @@
+"""Hive partitioning: folders such as `country=DE/`, as Hive, Spark and DuckDB write and expect them.
+
+A sink distributes records over such folders by the values of their fields. A source adds the values in the folder names
+to the records, because most writers store a partition column nowhere else.
+"""
+
+import itertools
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+from urllib.parse import unquote
+
+from collect_node.plugin import Dropped, Permanent, Record, RecordError, ordering
+from collect_node.plugin.exact_json import text_of, to_json
+from collect_node.plugin.options import InvalidOption
+from plugins.files.stores.inputs import Unit
+
+UNITS = {"year": 4, "month": 7, "day": 10, "hour": 13}
+"""Time unit -> the length of an instant's text up to that unit."""
+NULL = "__HIVE_DEFAULT_PARTITION__"
+LONGEST = 200
+MOST_FOLDERS = 10_000
+_SPECIAL = re.compile(r'[\x00-\x1f\x7f"#%\'*/:=?\\{\[\]^]|^\.')
+_ROOT = re.compile(r"^(?:\w+://[^/]*/|[^/:]*:)")
+_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
+INTEGER_FLAGS = "abcdefghijklm"
+"""The flags in the key of a shard which say that the first, second, ... partition column holds integers."""
+
+
+def parse_folders(unit: Unit) -> dict[str, Any]:
+    """The partition columns in the path of a file, with their values as text or None."""
+    folders = [*_ROOT.sub("", unit.file.name).split("/")[:-1], *(unit.member or "").split("/")[:-1]]
+    pairs = (folder.partition("=") for folder in folders)
+    return {
+        unquote(name): None if value == NULL else unquote(value)
+        for name, sign, value in pairs
+        if name and sign
+    }
+
+
+def flag_integer_columns(units: Iterable[Unit]) -> str:
+    """The flags of the partition columns that hold integers in all files. `007` is text, to keep its zeros."""
+    columns = itertools.zip_longest(*(parse_folders(unit).values() for unit in units))
+    return "".join(
+        flag
+        for flag, values in zip(INTEGER_FLAGS, columns, strict=False)
+        if all(value is None or _INTEGER.fullmatch(value) for value in values)
+    )
+
+
+def convert_integer_columns(values: Mapping[str, Any], flags: str) -> dict[str, Any]:
+    """The partition values of a file, with integers in the columns that `flags` names."""
+    integers = {name for flag, name in zip(INTEGER_FLAGS, values, strict=False) if flag in flags}
+    return {name: int(value) if value and name in integers else value for name, value in values.items()}
+
+
+def add_partition_values(records: Sequence[Record], values: Mapping[str, Any]) -> list[Dropped]:
+    """Add the values of the folders to the records, and report the values that were not used.
+
+    A value in the file has priority: it has its type, and it may be more precise than the name of the folder.
+    """
+    unused = []
+    for name, value in values.items():
+        own = Counter(text_of(record[name]) for record in records if record.get(name) is not None)
+        expected = ordering.parse(text_of(value))
+        if count := sum(count for text, count in own.items() if ordering.parse(text) != expected):
+            reason = "a partition folder's value was not used, because the file has another one"
+            unused.append(Dropped(reason, count, f"{name}={text_of(value)}", expected=True))
+        for record in records:
+            if record.get(name) is None:
+                record[name] = value
+    return unused
+
+
+def check_partition(wanted: Sequence[str]) -> None:
+    """Raises InvalidOption."""
+    for text in wanted:
+        field, _, unit = text.rpartition(":") if text.rpartition(":")[2] in UNITS else (text, "", "")
+        if not field or (":" in text and not unit):
+            raise InvalidOption(
+                "partition",
+                f"{text!r} is neither a field nor the part of a time",
+                allowed='a field, or a field with ":year", ":month", ":day" or ":hour"',
+            )
+
+
+class Partitions:
+    """`wanted`: the fields to partition by, such as "country" or "sold:month"."""
+
+    def __init__(self, wanted: Sequence[str]) -> None:
+        self._wanted = wanted
+        self._fields = [_split(text) for text in wanted]
+        self._folders: set[str] = set()
+        self._known: dict[Any, str] = {}
+
+    def split(self, records: Iterable[Record]) -> dict[str, list[Record]]:
+        """Folder -> its records. Raises RecordError for a record that fits into none."""
+        found: dict[str, list[Record]] = {}
+        for record in records:
+            found.setdefault(self.folder(record), []).append(record)
+        return found
+
+    def folder(self, record: Record) -> str:
+        """Raises RecordError if the record fits into none."""
+        try:
+            values = tuple(record.get(field) for field, _ in self._fields)
+            key = (*values, *map(type, values))
+            if key in self._known:
+                return self._known[key]
+        except TypeError:
+            raise RecordError(record, "a list or an object cannot name a folder", code="partition") from None
+        folder = "/".join(
+            f"{field}_{unit}={_named(value, unit, record)}"
+            if unit
+            else f"{field}={_named(value, unit, record)}"
+            for (field, unit), value in zip(self._fields, values, strict=True)
+        )
+        if len(self._known) >= ordering.MEMO:
+            self._known.clear()
+        self._folders.add(folder)
+        if len(self._folders) > MOST_FOLDERS:
+            raise Permanent(
+                f"partition {', '.join(self._wanted)} makes more than {MOST_FOLDERS:,} folders; choose fields with "
+                "fewer values, or a part of the time, such as :month",
+                code="partition",
+            )
+        self._known[key] = folder
+        return folder
+
+
+def _split(text: str) -> tuple[str, str]:
+    field, _, unit = text.rpartition(":")
+    return (field, unit) if field and unit in UNITS else (text, "")
+
+
+def _named(value: Any, unit: str, record: Record) -> str:
+    if value is None or value == "":
+        return NULL
+    if unit:
+        instant = ordering.canonical(value)
+        if not isinstance(instant, str) or ordering.parse(value) is None or ordering.is_text(value):
+            raise RecordError(record, f"{value!r} is not a time, so it has no {unit}", code="partition")
+        return instant[: UNITS[unit]].replace("T", "-")
+    text = value if isinstance(value, str) else to_json(value).decode()
+    name = _SPECIAL.sub(lambda found: f"%{ord(found[0]):02X}", text)
+    if len(name.encode()) > LONGEST:
+        raise RecordError(record, f"{text[:50]!r}… is too long for the name of a folder", code="partition")
+    return name

@@ -1,0 +1,139 @@
+"""Runs tasks in this process with the code of a worker process: the plan, its shards, the publish."""
+
+import asyncio
+import secrets
+import time
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import Any, ClassVar
+
+import msgspec
+
+from collect_node.plugin import Batch, CollectContext, CollectRequest, PluginContext, Record, ShardPlan
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import Job, JobKey, Report
+from node.execution.job import JobRun
+from node.execution.loop import Turn
+from node.execution.plugin_context import Tally
+from node.execution.plugins import JobPlugins, PluginHost
+from node.execution.roots import FolderRoots
+from node.execution.secrets import Secrets
+from plugins.bench import DiscardSink
+from plugins.files.reading.source import BATCH
+from plugins.http.session import Web
+from plugins.net import NetworkRules
+from plugins.registry import Registry
+
+
+class ReadyOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """`total`: how many records; 0: all once. `fresh`: they take memory of their own, as those of a real source."""
+
+    total: int = 0
+    fresh: bool = False
+
+
+class Ready:
+    """A source whose records are in memory already, so that only the sink takes time."""
+
+    records: ClassVar[list[Record]] = []
+    sharded = False
+    Options = ReadyOptions
+
+    async def initialize(self, context: PluginContext) -> None:
+        self._options: ReadyOptions = context.options
+
+    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
+        return [ShardPlan(key="0")]
+
+    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        position, count = context.resume, len(self.records)
+        total = self._options.total or count
+        for start in range(position or 0, total, BATCH):
+            end = min(start + BATCH, total)
+            some = self.records[start:end]
+            if self._options.fresh:
+                some = [{**self.records[number % count], "id": number} for number in range(start, end)]
+                some = msgspec.json.decode(msgspec.json.encode(some))
+            yield Batch("ready", some, position, end, 250 * len(some))
+            position = end
+
+    async def shutdown(self) -> None:
+        """Nothing to release."""
+
+
+class SlowOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """`pause`: seconds for each batch."""
+
+    pause: float = 0.0
+
+
+class Slow(DiscardSink):
+    """A sink that takes its time."""
+
+    Options = SlowOptions  # type: ignore[assignment]
+
+    async def initialize(self, context: PluginContext) -> None:
+        self._pause = context.options.pause
+
+    async def write(self, batch: Batch) -> None:
+        await asyncio.sleep(self._pause)
+
+
+class Worker:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        rules = NetworkRules(allow=["127.0.0.0/8"])
+        registry = Registry.installed()
+        registry.add("collector", "ready", Ready)
+        registry.add("sink", "slow", Slow)
+        self._web = Web(rules)
+        self._host = PluginHost(
+            registry=registry,
+            roots=FolderRoots({"default": folder}),
+            secrets=Secrets(None),
+            metrics=Tally().for_plugin,
+            clock=time.time,
+            monotonic=time.monotonic,
+            log=print,
+            turn=Turn(time.monotonic),
+            http=self._web.session,
+            network=rules,
+        )
+
+    async def check(self, source: dict[str, Any], sink: dict[str, Any]) -> None:
+        """Load the source with its driver, and let it look at the first records."""
+        collector: Any = await self._plugins(Run(source, sink), "plan").collector()
+        await collector.check()
+        await collector.shutdown()
+
+    async def run(self, source: dict[str, Any], sink: dict[str, Any], **job: Any) -> int:
+        """Run a task once. `job`: more fields of its jobs. Returns how many records it has written."""
+        run = Run(source, sink)
+        plans = (await self._report(run, "plan", **job)).plans
+        done = [await self._report(run, "shard", plan.key, plan=plan, **job) for plan in plans]
+        written = sum(report.counts.written for report in done)
+        await self._report(run, "publish", shards=tuple(plan.key for plan in plans), records=written)
+        return written
+
+    def _plugins(self, run: "Run", kind: str, shard: str = "", **fields: Any) -> JobPlugins:
+        key = JobKey(run.task, "2026-01-01T00:00:00Z", kind, shard)
+        return JobPlugins(
+            Job(key=key, tenant="default", spec=run.spec, token=(1, "node", 1), **fields), self._host
+        )
+
+    async def _report(self, run: "Run", kind: str, shard: str = "", **fields: Any) -> Report:
+        reports: list[Report] = []
+        await JobRun(self._plugins(run, kind, shard, **fields), self._host, reports.append).run()
+        assert reports[-1].state in ("planned", "done"), reports[-1].error
+        return reports[-1]
+
+    async def close(self) -> None:
+        await self._web.close()
+
+
+class Run:
+    """One run of a new task."""
+
+    def __init__(self, source: dict[str, Any], sink: dict[str, Any]) -> None:
+        self.task = f"speed-{secrets.token_hex(4)}"
+        self.spec = msgspec.json.encode(msgspec.convert({"source": source, "sink": [sink]}, TaskSpec))

@@ -1,0 +1,106 @@
+"""JSON documents as they come from APIs and exports."""
+
+import gzip
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from collect_node.plugin import Permanent, Since
+from plugins.files.formats import json as json_source
+from plugins.files.formats.json import JsonSource
+from plugins.files.formats.jsonl import JsonlSource
+from tests.plugins.sample_data import collected, full
+
+ROWS = [{"id": 1, "more": {"a": [1, None]}}, {"id": 2, "more": "ü]}"}]
+
+
+async def gather(
+    folder: Path, data: bytes, name: str = "x.json", **options: Any
+) -> tuple[list[Any], list[Any]]:
+    (folder / name).write_bytes(data)
+    chosen = JsonSource.Options(path=name, **options)
+    _, records, rejected = await collected(JsonSource, chosen, folder, full(hints={"shards": 4}))
+    return records, [one.raw for one in rejected]
+
+
+@pytest.mark.parametrize("block", [7, 1 << 20])
+@pytest.mark.parametrize(
+    ("text", "path"),
+    [
+        (json.dumps(ROWS), ""),
+        (json.dumps(ROWS, indent=2, ensure_ascii=False), ""),
+        (json.dumps({"meta": {"items": [9]}, "data": {"count": 2, "items": ROWS}, "end": 1}), "data.items"),
+        (json.dumps([{"items": ROWS[:1]}, {"items": ROWS[1:]}]), "items"),
+        ("\n".join(json.dumps(row, indent=1) for row in ROWS), ""),
+        (json.dumps(ROWS[:1]) + json.dumps(ROWS[1:]), ""),
+    ],
+    ids=["array", "pretty", "within", "pages", "documents", "arrays"],
+)
+async def test_records_are_found(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, path: str, block: int
+) -> None:
+    monkeypatch.setattr(json_source, "BLOCK", block)
+    assert await gather(tmp_path, text.encode(), records=path) == (ROWS, [])
+    assert await gather(tmp_path, gzip.compress(text.encode()), "x.json.gz", records=path) == (ROWS, [])
+    assert await gather(tmp_path, text.encode("utf-16"), records=path) == (ROWS, [])
+
+
+async def test_objects_within_objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Where a block ends says nothing about where a record ends."""
+    rows = [{"id": number, "more": [{"a": 1}, {"b": "}, {"}]} for number in range(50)]
+    for block in range(20, 90):
+        monkeypatch.setattr(json_source, "BLOCK", block)
+        assert await gather(tmp_path, json.dumps(rows, separators=(",", ":")).encode()) == (rows, [])
+
+
+async def test_numbers_stay_exact(tmp_path: Path) -> None:
+    records, _ = await gather(
+        tmp_path, b'[{"a": 18446744073709551617, "b": 0.1234567890123456789, "c": 0.5}]'
+    )
+    assert [str(value) for value in records[0].values()] == [
+        "18446744073709551617",
+        "0.1234567890123456789",
+        "0.5",
+    ]
+
+
+async def test_an_element_that_is_no_object_is_set_aside(tmp_path: Path) -> None:
+    assert await gather(tmp_path, b'[{"id": 1}, null, [2], {"id": 3}]') == (
+        [{"id": 1}, {"id": 3}],
+        [None, [2]],
+    )
+
+
+@pytest.mark.parametrize(
+    ("text", "told"),
+    [
+        (b'[{"id": 1}, {"id": 2', "x.json, character"),
+        (b'[{"id": 1} {"id": 2}]', "',' is missing"),
+        (b"[" * 100_000, "nested too deeply"),
+        (b'{"rows": []}', "no 'data'; correct the option records; there is: rows"),
+        (b"<html>", "a web page"),
+        (b'[{"id": "\xff"}]', "set the option encoding"),
+    ],
+)
+async def test_what_is_wrong_is_said(tmp_path: Path, text: bytes, told: str) -> None:
+    with pytest.raises(Permanent, match=told):
+        await gather(tmp_path, text, records="data" if b"rows" in text else "")
+
+
+async def test_rows_above_a_cursor(tmp_path: Path) -> None:
+    (tmp_path / "x.json").write_bytes(json.dumps([{"at": f"{day}.01.2024"} for day in range(1, 31)]).encode())
+    request = full(mode="incremental", since=Since("at", "2024-01-28"))
+    _, records, _ = await collected(JsonSource, JsonSource.Options(path="x.json"), tmp_path, request)
+    assert [record["at"] for record in records] == ["29.01.2024", "30.01.2024"]
+
+
+async def test_a_cursor_within_an_object(tmp_path: Path) -> None:
+    rows = [{"meta": {"at": f"2024-01-{day}"}} for day in range(10, 31)]
+    request = full(mode="incremental", since=Since("meta.at", "2024-01-28"))
+    for name, text in {"x.json": json.dumps(rows), "x.jsonl": "\n".join(map(json.dumps, rows))}.items():
+        (tmp_path / name).write_text(text)
+        kind = JsonSource if name == "x.json" else JsonlSource
+        _, records, _ = await collected(kind, kind.Options(path=name), tmp_path, request)
+        assert records == rows[-2:]

@@ -1,0 +1,601 @@
+"""Kinds of APIs that people met: how they page, sign in, limit, fail, nest, and order reports."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    CollectRequest,
+    Permanent,
+    Range,
+    Retryable,
+    ShardPlan,
+    Since,
+)
+from plugins.http import sign_in
+from plugins.http.template import place
+from tests.plugins.http_server import ITEMS, NOW, Api, always, serving
+
+
+@pytest.fixture
+async def api() -> AsyncIterator[Api]:
+    sign_in._sessions.clear()
+    async with serving() as made:
+        yield made
+
+
+async def until_an_error(
+    api: Api, resume: Any = None, **options: Any
+) -> tuple[list[Batch], Exception | None]:
+    """What one attempt collects, and the error that ends it."""
+    collector, got = await api.collector(**options), []
+    context = CollectContext(
+        request=CollectRequest(task="t", run="r"), shard=ShardPlan(key="0"), resume=resume
+    )
+    try:
+        async for batch in collector.collect(context):
+            got.append(batch)
+    except (Permanent, Retryable) as error:
+        return got, error
+    return got, None
+
+
+async def check_resumes(api: Api, batches: list[Batch], **options: Any) -> None:
+    """After each batch the rest is the same."""
+    for index, batch in enumerate(batches):
+        rest = await api.batches(resume=json.loads(json.dumps(batch.end)), **options)
+        records = [record for later in batches[index + 1 :] for record in later.records]
+        assert [record for later in rest for record in later.records] == records, batch.end
+
+
+# ---- pages
+
+
+async def test_the_last_page_may_repeat(api: Api) -> None:
+    async def clamped(request: web.Request) -> web.Response:
+        page = min(int(request.query["page"]), 3)
+        return web.json_response(ITEMS[page * 4 - 4 : page * 4])
+
+    api.handler = clamped
+    batches = await api.batches(params={"page": "{page}"})
+    assert [record for batch in batches for record in batch.records] == ITEMS
+    await check_resumes(api, batches, params={"page": "{page}"})
+
+
+async def test_a_cursor_that_repeats_is_the_end_and_empty_pages_are_not(api: Api) -> None:
+    async def filtered(request: web.Request) -> web.Response:
+        at = int(request.query.get("cursor", 0))
+        return web.json_response(
+            {"items": ITEMS[at : at + 1] if at % 3 == 0 else [], "cursor": min(at + 1, 10)}
+        )
+
+    api.handler = filtered
+    assert await api.ids(records="items", params={"cursor": "{cursor}"}, next="cursor") == [1, 4, 7, 10]
+    assert len(api.asked) == 11
+
+
+async def test_cursors_without_end_fail_until_the_task_says_where_they_end(api: Api) -> None:
+    async def endless(request: web.Request) -> web.Response:
+        at = int(request.query.get("cursor", 0))
+        return web.json_response({"items": [] if at else ITEMS, "next": at + 1})
+
+    api.handler = endless
+    options: dict[str, Any] = {"records": "items", "params": {"cursor": "{cursor}"}, "next": "next"}
+    with pytest.raises(Permanent, match="1,000 empty pages") as failure:
+        await api.batches(**options)
+    assert len(await api.ids(**options, more=str(failure.value).split('"')[-2])) == 10
+
+
+@pytest.mark.parametrize(
+    ("more", "options", "says"),
+    [
+        ({"meta": {"next_cursor": "5", "total": 15}}, {"next": "meta.next-cursor"}, "no 'meta.next-cursor'"),
+        ({"total": 15}, {}, "total = 15"),
+        ({"meta": {"has_more": True}}, {}, "meta.has_more = True"),
+        ({"next_page_token": "x"}, {}, "next_page_token = x"),
+    ],
+)
+async def test_one_page_of_many_is_not_taken_for_all(
+    api: Api, more: dict[str, Any], options: dict[str, Any], says: str
+) -> None:
+    api.handler = always(lambda: web.json_response({"items": ITEMS, **more}))
+    with pytest.raises(Permanent, match=says):
+        await api.batches(records="items", **options)
+    assert len(await api.ids(records="items", next="")) == 10
+
+
+async def test_a_total_in_a_header_counts_too(api: Api) -> None:
+    api.handler = always(lambda: web.json_response(ITEMS, headers={"X-Total-Count": "250"}))
+    with pytest.raises(Permanent, match="header:X-Total-Count = 250"):
+        await api.batches()
+
+
+async def test_the_object_with_the_cursor_says_whether_it_leads_on(api: Api) -> None:
+    """As in GraphQL, where the last page has a cursor too."""
+    page = {"nodes": ITEMS, "pageInfo": {"endCursor": "x", "hasNextPage": False}}
+    api.handler = always(lambda: web.json_response({"data": {"repository": {"issues": page}}}))
+    body = {"query": "query($after: String) { … }", "variables": {"after": "{cursor}"}}
+    path = "data.repository.issues"
+    found = api.ids(method="POST", body=body, records=f"{path}.nodes", next=f"{path}.pageInfo.endCursor")
+    assert len(await found) == 10
+    assert len(api.asked) == 1
+
+
+async def test_the_next_url_of_an_inner_server_is_requested_at_the_configured_origin(api: Api) -> None:
+    async def behind(request: web.Request) -> web.Response:
+        page = int(request.query.get("page", 1))
+        following = f"http://inner:8080/rows?page={page + 1}" if page < 3 else None
+        return web.json_response({"results": [{"id": page}], "next": following})
+
+    api.handler = behind
+    assert await api.ids(url=api.url("/api/rows"), records="results") == [1, 2, 3]
+    assert {request.path for request in api.asked} == {"/api/rows"}
+
+
+async def test_a_search_is_posted_with_the_cursor_in_its_body(api: Api) -> None:
+    async def search(request: web.Request) -> web.Response:
+        body = await request.json()
+        assert (request.method, dict(request.query), body.pop("size")) == ("POST", {}, 4)
+        after = body.pop("search_after", [0])
+        assert body == {"filter": {"open": True}, "key": "canary"}
+        hits = [{"_source": item, "sort": [item["id"]]} for item in ITEMS[after[0] :][:4]]
+        return web.json_response({"hits": {"hits": hits}})
+
+    api.handler = search
+    options: dict[str, Any] = {
+        "method": "POST",
+        "body": {"filter": {"open": True}, "size": 4, "search_after": "{cursor}", "key": {"secret": "K"}},
+        "records": "hits.hits[]._source",
+        "next": "hits.hits[-1].sort",
+        "secrets": {"K": "canary"},
+    }
+    batches = await api.batches(**options)
+    assert [record for batch in batches for record in batch.records] == ITEMS
+    await check_resumes(api, batches, **options)
+
+
+async def test_parameters_may_be_numbers_and_lists(api: Api) -> None:
+    api.handler = always(lambda: web.json_response([]))
+    await api.batches(params={"status": ["open", "new"], "limit": 50, "all": True})
+    assert list(api.asked[0].query.items()) == [
+        ("status", "open"),
+        ("status", "new"),
+        ("limit", "50"),
+        ("all", "true"),
+    ]
+
+
+# ---- signing in
+
+
+async def test_a_token_is_fetched_once_and_again_after_a_401(api: Api) -> None:
+    """Page 2 refuses the first token. The run goes on there with a new one."""
+    tokens: list[dict[str, str]] = []
+
+    async def handle(request: web.Request) -> web.Response:
+        if request.path == "/token":
+            assert request.headers["Authorization"] == "Basic bWU6Y2FuYXJ5"
+            tokens.append(dict(await request.post()))  # type: ignore[arg-type]
+            return web.json_response({"access_token": f"t{len(tokens)}", "expires_in": 3600})
+        page = int(request.query["page"])
+        if request.headers["Authorization"] != f"Bearer t{min(page, 2)}":
+            return web.json_response({"error": "expired"}, status=401)
+        return web.json_response([{"id": page}] if page < 4 else [])
+
+    api.handler = handle
+    auth = {
+        "type": "oauth2",
+        "token_url": api.url("/token"),
+        "client_id": "me",
+        "client_secret": {"secret": "S"},
+    }
+    options: dict[str, Any] = {"auth": auth, "params": {"page": "{page}"}, "secrets": {"S": "canary"}}
+    assert await api.ids(**options) == [1, 2, 3]
+    assert tokens == [{"grant_type": "client_credentials"}] * 2
+    got, error = await until_an_error(api, {"page": 1}, **options)
+    assert (got, len(tokens)) == ([], 3)
+    assert isinstance(error, Permanent)
+
+
+async def test_a_client_that_belongs_into_the_form_is_sent_there(api: Api) -> None:
+    async def handle(request: web.Request) -> web.Response:
+        if request.path != "/token":
+            return web.json_response([{"token": request.query["key"]}])
+        form = await request.post()
+        if "client_secret" not in form:
+            return web.json_response({"error": "invalid_client"}, status=401)
+        return web.json_response({"data": {"token": form["refresh_token"]}})
+
+    api.handler = handle
+    auth = {"type": "oauth2", "token_url": api.url("/token"), "client_id": "me", "client_secret": {"secret": "S"},
+            "refresh_token": {"secret": "S"}, "take": "data.token"}  # fmt: skip
+    (batch,) = await api.batches(auth=auth, secrets={"S": "canary"}, params={"key": "{token}"})
+    assert batch.records == [{"token": "canary"}]
+    assert "Authorization" not in api.asked[-1].headers
+
+
+@pytest.mark.parametrize("status", [200, 302])
+async def test_a_login_gives_a_cookie(api: Api, status: int) -> None:
+    async def handle(request: web.Request) -> web.Response:
+        if request.path == "/login":
+            assert await request.json() == {"user": "u", "password": "canary"}
+            answer = web.Response(status=status, headers={"Location": "/home"})
+            answer.set_cookie("session", "s-1")
+            return answer
+        return web.json_response(ITEMS if request.cookies.get("session") == "s-1" else [])
+
+    api.handler = handle
+    auth = {"type": "login", "url": api.url("/login"), "body": {"user": "u", "password": {"secret": "P"}}}
+    assert len(await api.ids(auth=auth, secrets={"P": "canary"})) == 10
+
+
+async def test_an_error_does_not_show_the_token_that_a_login_gave(api: Api) -> None:
+    async def handle(request: web.Request) -> web.Response:
+        if request.path == "/login":
+            answer = web.json_response({"token": "canary-9"})
+            answer.set_cookie("session", "s-1")
+            return answer
+        assert request.cookies == {"session": "s-1"}
+        return web.json_response({"error": f"no rights for {request.headers['Authorization']}"}, status=403)
+
+    api.handler = handle
+    with pytest.raises(Permanent, match=r"no rights for Bearer \*\*\*"):
+        await api.batches(auth={"type": "login", "url": api.url("/login"), "take": "token"})
+
+
+# ---- what answers mean
+
+
+@pytest.mark.parametrize(
+    ("status", "headers", "body", "after"),
+    [
+        (429, {}, "", None),
+        (429, {"X-RateLimit-Reset": str(int(NOW) + 40)}, "", 40),
+        (403, {"X-RateLimit-Remaining": "0", "X-RateLimit-Reset": str(int(NOW) + 40)}, "", 40),
+        (403, {}, '{"error": "API rate limit exceeded"}', None),
+        (503, {"Retry-After": "7"}, "", 7),
+        (202, {}, '{"state": "queued"}', None),
+        (200, {}, '{"success": false, "message": "quota used up", "items": []}', None),
+    ],
+)
+async def test_a_limit_is_waited_for(
+    api: Api, status: int, headers: dict[str, str], body: str, after: float | None
+) -> None:
+    api.handler = always(lambda: web.Response(status=status, headers=headers, text=body))
+    with pytest.raises(Retryable) as caught:
+        await api.batches(records="items")
+    assert (caught.value.after, caught.value.patience) == (after, 86_400)
+
+
+async def test_a_failure_is_no_limit_whatever_the_quota_says(api: Api) -> None:
+    api.handler = always(
+        lambda: web.Response(status=502, headers={"X-RateLimit-Reset": str(int(NOW) + 3000)})
+    )
+    with pytest.raises(Retryable) as caught:
+        await api.batches()
+    assert (caught.value.after, caught.value.patience) == (None, None)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        {"success": False, "errors": ["no valid key"], "data": []},
+        {"ok": False, "error": "no valid key"},
+        {"errors": [{"message": "no valid key"}], "data": None},
+    ],
+)
+async def test_an_error_with_a_good_status_is_no_empty_list(api: Api, body: dict[str, Any]) -> None:
+    api.handler = always(lambda: web.json_response(body))
+    with pytest.raises(Permanent, match="no valid key"):
+        await api.batches(records="data")
+
+
+async def test_rules_say_what_an_answer_means(api: Api) -> None:
+    rules = [
+        {"status": 404, "when": "code == 'none'", "means": "nothing"},
+        {"when": "state == 'busy'", "means": "wait", "after": "seconds"},
+        {"when": "header:X-Odd", "means": "again"},
+        {"status": 418, "means": "records"},
+    ]
+    api.handler = always(lambda: web.json_response({"code": "none"}, status=404))
+    assert await api.ids(answers=rules) == []
+    api.handler = always(lambda: web.json_response({"code": "else"}, status=404))
+    with pytest.raises(Permanent, match="404"):
+        await api.batches(answers=rules)
+    api.handler = always(lambda: web.json_response({"state": "busy", "seconds": 3}))
+    with pytest.raises(Retryable) as caught:
+        await api.batches(answers=rules)
+    assert caught.value.after == 3
+    api.handler = always(lambda: web.json_response([], headers={"X-Odd": "yes"}))
+    with pytest.raises(Retryable):
+        await api.batches(answers=rules)
+    api.handler = always(lambda: web.json_response(ITEMS, status=418))
+    assert len(await api.ids(answers=rules)) == 10
+
+
+# ---- shapes of records
+
+
+@pytest.mark.parametrize(
+    ("body", "options", "records"),
+    [
+        ({"version": "1.2", "queue": {"size": 3}}, {}, [{"version": "1.2", "queue": {"size": 3}}]),
+        ({"name": "x", "alerts": [{"id": 1}]}, {"records": "@"}, [{"name": "x", "alerts": [{"id": 1}]}]),
+        ({"EUR": {"rate": 1}, "USD": {"rate": 2}}, {"records": "values(@)"}, [{"rate": 1}, {"rate": 2}]),
+        ([["day", "hits"], ["a", 5], ["b"]], {}, [{"day": "a", "hits": 5}, {"day": "b", "hits": None}]),
+        ([[1, 2], [3, 4]], {"columns": ["a", "b"]}, [{"a": 1, "b": 2}, {"a": 3, "b": 4}]),
+        ({"t": ["a", "b"], "v": [1, None]}, {}, [{"t": "a", "v": 1}, {"t": "b", "v": None}]),
+        ({"data": None}, {"records": "data.items"}, []),
+        ({"kind": "list"}, {"records": "items || `[]`"}, []),
+    ],
+)
+async def test_records_have_many_shapes(
+    api: Api, body: Any, options: dict[str, Any], records: list[dict[str, Any]]
+) -> None:
+    api.handler = always(lambda: web.json_response(body))
+    (batch,) = await api.batches(**options)
+    assert batch.records == records
+
+
+async def test_short_rows_of_csv_are_dead_letters(api: Api) -> None:
+    api.handler = always(lambda: web.Response(text="id,name,name\n1,a,b\n2\n", content_type="text/csv"))
+    (batch,) = await api.batches()
+    assert batch.records == [{"id": "1", "name": "a", "name_3": "b"}]
+    assert [rejected.reason for rejected in batch.rejected] == ["has 1 values, but there are 3 columns"]
+
+
+# ---- parents
+
+
+async def rooms(request: web.Request) -> web.Response:
+    """Two pages of rooms, and the visitors of each, two pages of them too. Room 3 is gone."""
+    page, parts = int(request.query.get("page", 1)), request.path.strip("/").split("/")
+    if len(parts) == 1:
+        return web.json_response([{"id": 2 * page - 1}, {"id": 2 * page}] if page <= 2 else [])
+    if parts[1] == "3":
+        return web.json_response({"error": "gone"}, status=404)
+    return web.json_response([{"visitor": f"{parts[1]}-{page}-{n}"} for n in range(2)] if page <= 2 else [])
+
+
+async def test_a_request_for_each_record_of_another(api: Api) -> None:
+    api.handler = rooms
+    options: dict[str, Any] = {
+        "url": api.url("/rooms/{parent.id}/visitors"),
+        "params": {"page": "{page}"},
+        "parent": {"url": api.url("/rooms"), "params": {"page": "{page}"}},
+        "add": {"room": "{parent.id}", "read": "{now:%Y}"},
+    }
+    batches = await api.batches(**options)
+    records = [record for batch in batches for record in batch.records]
+    assert records == [
+        {"visitor": f"{room}-{page}-{n}", "room": room, "read": "2023"}
+        for room in (1, 2, 4)
+        for page in (1, 2)
+        for n in range(2)
+    ]
+    (gone,) = [dropped for batch in batches for dropped in batch.dropped]
+    assert (gone.count, gone.expected) == (1, False)
+    assert "/rooms/3/visitors: 404" in gone.example
+    await check_resumes(api, batches, **options)
+
+
+async def test_children_are_requested_side_by_side_and_come_in_order(api: Api) -> None:
+    """The third one fails. What stands before it is kept, and nothing else is left behind."""
+    now, most, several = 0, 0, asyncio.Event()
+
+    async def handle(request: web.Request) -> web.Response:
+        nonlocal now, most
+        if request.path == "/rooms":
+            return web.json_response(list(range(8)))
+        now, most = now + 1, max(most, now + 1)
+        if now >= 3:
+            several.set()
+        await asyncio.wait_for(several.wait(), 20)
+        await asyncio.sleep(0.01 * (8 - int(request.path[-1])))
+        now -= 1
+        return web.json_response([{"in": request.path[-1]}], status=500 if request.path[-1] == "3" else 200)
+
+    api.handler = handle
+    options: dict[str, Any] = {"url": api.url("/rooms/{parent}"), "parent": {"url": api.url("/rooms")}}
+    got, error = await until_an_error(api, **options)
+    assert [record["in"] for batch in got for record in batch.records] == ["0", "1", "2"]
+    assert isinstance(error, Retryable)
+    assert 3 <= most <= 5
+
+
+async def test_grandparents_and_plain_ids(api: Api) -> None:
+    async def handle(request: web.Request) -> web.Response:
+        parts = request.path.strip("/").split("/")
+        if len(parts) == 1:
+            return web.json_response(["x", "y"])
+        if len(parts) == 2:
+            return web.json_response({"repos": [{"n": 1}, {"n": 2}]})
+        return web.json_response([{"path": request.path}])
+
+    api.handler = handle
+    options: dict[str, Any] = {
+        "url": api.url("/orgs/{parent.parent}/{parent.n}"),
+        "parent": [{"url": api.url("/orgs")}, {"url": api.url("/orgs/{parent}"), "records": "repos"}],
+    }
+    batches = await api.batches(**options)
+    paths = [record["path"] for batch in batches for record in batch.records]
+    assert paths == ["/orgs/x/1", "/orgs/x/2", "/orgs/y/1", "/orgs/y/2"]
+    await check_resumes(api, batches, **options)
+
+
+async def test_parents_that_change_during_a_wait_are_not_mixed_up(api: Api) -> None:
+    """Room 1 is deleted while the run waits after room 2. The run goes on with room 3."""
+    ids = [1, 2, 3]
+
+    async def handle(request: web.Request) -> web.Response:
+        if request.path == "/rooms":
+            return web.json_response([{"id": number} for number in ids])
+        return web.json_response([{"in": request.path[-1]}])
+
+    api.handler = handle
+    options: dict[str, Any] = {"url": api.url("/rooms/{parent.id}"), "parent": {"url": api.url("/rooms")}}
+    batches = await api.batches(**options)
+    ids.remove(1)
+    rest = await api.batches(resume=batches[1].end, **options)
+    assert [record for batch in rest for record in batch.records] == [{"in": "3"}]
+
+
+async def test_a_report_is_ordered_once_waited_for_and_fetched(api: Api) -> None:
+    """The file lies on another server, which gets no credentials."""
+    asked: list[str] = []
+    async with serving() as files:
+        files.handler = always(lambda: web.json_response(ITEMS))
+
+        async def handle(request: web.Request) -> web.Response:
+            asked.append(request.method)
+            if request.method == "POST":
+                return web.json_response({"id": "r1"}, status=202)
+            ready = len(asked) > 3
+            return web.json_response(
+                {"status": "DONE" if ready else "RUNNING", "url": files.url("/r1?sig=a%2Fb")}
+            )
+
+        api.handler = handle
+        options: dict[str, Any] = {
+            "url": "{parent.url}",
+            "parent": [
+                {"url": api.url("/reports"), "method": "POST", "body": {"type": "sales"}},
+                {
+                    "url": api.url("/reports/{parent.id}"),
+                    "answers": [{"when": "status != 'DONE'", "means": "wait", "after": 5}],
+                },
+            ],
+            "auth": {"type": "bearer", "token": {"secret": "T"}},
+            "secrets": {"T": "canary"},
+        }
+        position, records = None, []
+        for _ in range(3):
+            got, error = await until_an_error(api, position, **options)
+            records += [record for batch in got for record in batch.records]
+            position = json.loads(json.dumps(got[-1].end)) if got else position
+        assert error is None
+        assert records == ITEMS
+        assert asked == ["POST", "GET", "GET", "GET"]
+        assert "canary" not in str(files.asked[0].headers)
+        assert files.asked[0].query["sig"] == "a/b"
+
+
+async def test_the_source_is_checked_and_described_with_its_first_page(api: Api) -> None:
+    rows = [{"id": 1, "at": None, "ok": True}, {"id": 2, "at": "2024", "tags": [], "in": {}}]
+    api.handler = always(lambda: web.json_response(rows))
+    collector = await api.collector(params={"page": "{page}", "since": "{since:%Y-%m-%d}"})
+    await collector.check()
+    (stream,) = await collector.discover()
+    assert (stream.name, stream.key) == ("items", ("id",))
+    assert stream.fields == {"id": "number", "ok": "boolean", "at": "text", "tags": "list", "in": "object"}
+    assert [request.query["since"] for request in api.asked] == ["2023-11-13"] * 2
+    api.handler = always(lambda: web.Response(status=401, text="who are you?"))
+    with pytest.raises(Permanent, match="who are you"):
+        await collector.check()
+    asked = len(api.asked)
+    order = await api.collector(url="{parent.url}", parent={"url": api.url(), "method": "POST"})
+    await order.check()
+    assert len(api.asked) == asked
+
+
+# ---- time
+
+
+async def test_long_times_are_requested_in_windows(api: Api) -> None:
+    async def month(request: web.Request) -> web.Response:
+        since, until = request.query["from"], request.query["to"]
+        return web.json_response(
+            [{"at": f"2023-{n:02}-05"} for n in range(1, 13) if since <= f"2023-{n:02}-05" < until]
+        )
+
+    api.handler = month
+    options: dict[str, Any] = {
+        "params": {"from": "{since:%Y-%m-%d}", "to": "{until:%Y-%m-%d}"},
+        "window": "month",
+        "request": {"mode": "incremental", "since": Since("at", "2023-08-20")},
+    }
+    batches = await api.batches(**options)
+    assert [record["at"] for batch in batches for record in batch.records] == [
+        "2023-09-05",
+        "2023-10-05",
+        "2023-11-05",
+    ]
+    assert [request.query["from"] for request in api.asked] == [
+        "2023-08-20",
+        "2023-09-01",
+        "2023-10-01",
+        "2023-11-01",
+    ]
+    assert api.asked[-1].query["to"] == "2023-11-14"
+    await check_resumes(api, batches, **options)
+    with pytest.raises(Permanent, match=r"set start in \[incremental\]"):
+        await api.batches(**{**options, "request": {"mode": "incremental", "since": Since("at")}})
+
+
+@pytest.mark.parametrize(
+    ("form", "layout"),
+    [
+        ("%Y-%m-%dT%H:%M:%S", None),
+        ("%Y-%m-%d %H:%M:%S UTC", "%Y-%m-%d"),
+        ("%Y%m%d", "%Y%m%d"),
+        ("%a, %d %b %Y %H:%M:%S GMT", "%a, %d %b %Y"),
+        ("%d.%m.%Y", "%d.%m.%Y"),
+        ("epoch", "epoch"),
+        ("epoch_ms", "epoch_ms"),
+    ],
+)
+async def test_times_are_compared_however_an_api_writes_them(api: Api, form: str, layout: str | None) -> None:
+    days = [f"2024-{month:02}-{day:02}" for month in (1, 2) for day in (9, 20)]
+    rows = [{"id": day, "at": place(f"{{since:{form}}}", {"since": day})} for day in days]
+
+    async def pages(request: web.Request) -> web.Response:
+        page = int(request.query["page"])
+        return web.json_response(rows[2 * page - 2 : 2 * page])
+
+    api.handler = pages
+    wanted = {"mode": "range", "range": Range(field="at", from_="2024-01-15", to="2024-02-15")}
+    batches = await api.batches(request=wanted, params={"page": "{page}"})
+    assert [record["id"] for batch in batches for record in batch.records] == days[1:3]
+    assert batches[0].end.get("as") == layout
+    await check_resumes(api, batches, request=wanted, params={"page": "{page}"})
+
+
+async def test_dates_become_a_cursor_that_sorts(api: Api) -> None:
+    """As text, 01.02.2024 would come before 31.12.2023."""
+    days = ["30.12.2023", "31.12.2023", "01.02.2024"]
+    api.handler = always(lambda: web.json_response([{"at": day} for day in days]))
+    (batch,) = await api.batches(request={"mode": "incremental", "since": Since("at")})
+    assert (batch.high, len(batch.records)) == ("2024-02-01T00:00:00Z", 3)
+    days.append("02.02.2024")
+    (batch,) = await api.batches(request={"mode": "incremental", "since": Since("at", batch.high)})
+    assert [record["at"] for record in batch.records] == ["02.02.2024"]
+    assert batch.high == "2024-02-02T00:00:00Z"
+
+
+async def test_dates_that_may_be_american_are_refused_until_the_task_says_so(api: Api) -> None:
+    api.handler = always(lambda: web.json_response([{"at": "01/02/2024"}, {"at": "03/02/2024"}]))
+    since: dict[str, Any] = {"mode": "incremental", "since": Since("at", "2024-02-15")}
+    with pytest.raises(Permanent, match=r"formats = .*%d/%m/%Y"):
+        await api.batches(request=since)
+    (batch,) = await api.batches(request=since, formats={"at": "%m/%d/%Y"})
+    assert batch.records == [{"at": "03/02/2024"}]
+
+
+async def test_what_a_range_leaves_out_is_counted_with_its_reason(api: Api) -> None:
+    rows = [{"at": "2024-01-02"}, {"at": "2024-03-01"}, {"at": 5}, {"at": None}, {}]
+    api.handler = always(lambda: web.json_response(rows))
+    wanted = {"mode": "range", "range": Range(field="at", from_="2024-01-01", to="2024-02-01")}
+    (plan,) = await api.plan(wanted)
+    (batch,) = await api.batches(request=wanted, shard=plan)
+    assert batch.records == rows[:1]
+    assert [(dropped.count, dropped.expected, dropped.example) for dropped in batch.dropped] == [
+        (1, True, "2024-03-01"), (1, False, "5"), (2, False, "")
+    ]  # fmt: skip
+    (batch,) = await api.batches(request=wanted, shard=plan, params={"day": "{since}"})
+    assert batch.records == [rows[0], rows[3], rows[4]]

@@ -1,0 +1,116 @@
+"""The company's network: a proxy, and certificates of an authority of its own."""
+
+import asyncio
+import contextlib
+import shutil
+import ssl
+import subprocess
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from collect_node.plugin import Permanent
+from plugins.http.session import Web
+from plugins.net import NetworkRules
+from tests.plugins.http_server import ITEMS, Api, always, serving
+
+
+@pytest.fixture
+async def api() -> AsyncIterator[Api]:
+    async with serving() as made:
+        yield made
+
+
+@contextlib.asynccontextmanager
+async def secure(folder: Path) -> AsyncIterator[str]:
+    """An API with a certificate that no public authority has signed. It is in cert.pem."""
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=a"
+    files = ["-addext", "subjectAltName=DNS:localhost", "-keyout", "key.pem", "-out", "cert.pem"]
+    await asyncio.to_thread(
+        subprocess.run, [*command.split(), *files], cwd=folder, check=True, capture_output=True
+    )
+
+    async def items(_request: web.Request) -> web.Response:
+        return web.json_response(ITEMS)
+
+    app = web.Application()
+    app.router.add_get("/items", items)
+    server = TestServer(app, host="127.0.0.1")
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(folder / "cert.pem", folder / "key.pem")
+    await server.start_server(ssl=context)
+    yield f"https://localhost:{server.port}/items"
+    await server.close()
+
+
+@contextlib.asynccontextmanager
+async def tunnel(seen: list[bytes]) -> AsyncIterator[int]:
+    """A proxy that understands CONNECT only. `seen`: the first lines of the requests."""
+
+    async def pump(source: asyncio.StreamReader, to: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(ConnectionError):
+            while data := await source.read(1 << 16):
+                to.write(data)
+        to.close()
+
+    async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        head = await reader.readuntil(b"\r\n\r\n")
+        seen.append(head.partition(b"\r\n")[0])
+        host, port = head.split()[1].decode().split(":")
+        inner_reader, inner_writer = await asyncio.open_connection(host, int(port))
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        await asyncio.gather(pump(reader, inner_writer), pump(inner_reader, writer))
+
+    server = await asyncio.start_server(connected, "127.0.0.1", 0)
+    yield server.sockets[0].getsockname()[1]
+    server.close()
+
+
+def through(api: Api, proxy: str, **more: object) -> None:
+    api.pool = Web(NetworkRules(allow=["127.0.0.0/8", "::1"], proxy=proxy, **more))  # type: ignore[arg-type]
+
+
+async def test_requests_go_through_the_proxy_but_not_those_to_excepted_domains(api: Api) -> None:
+    async with serving() as proxy:
+        proxy.handler = always(lambda: web.json_response(ITEMS[:3]))
+        through(
+            api, f"http://me:canary@127.0.0.1:{proxy.server.port}", no_proxy=["corp.example", "127.0.0.1"]
+        )
+        assert await api.ids(url="http://api.example.org/items") == [1, 2, 3]
+        (asked,) = proxy.asked
+        assert (asked.host, asked.headers["Proxy-Authorization"]) == ("api.example.org", "Basic bWU6Y2FuYXJ5")
+        api.handler = always(lambda: web.json_response(ITEMS))
+        assert len(await api.ids()) == 10
+        await api.pool.close()
+
+
+@pytest.mark.parametrize(
+    ("host", "direct"),
+    [("corp.example", True), ("api.corp.example", True), ("notcorp.example", False), ("example", False)],
+)
+def test_domains_without_the_proxy(host: str, direct: bool) -> None:
+    rules = NetworkRules(proxy="http://p:1", no_proxy=[".corp.example"])
+    assert (rules.proxy_for(host) is None) is direct
+    assert NetworkRules(**rules.arguments).proxy_for(host) == rules.proxy_for(host)
+
+
+def test_a_refused_address_is_not_reached_through_the_proxy_either() -> None:
+    with pytest.raises(Permanent, match="a cloud metadata address"):
+        NetworkRules(proxy="http://p:1").proxy_for("169.254.169.254")
+
+
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="makes its certificate with openssl")
+async def test_an_authority_of_the_company_is_trusted_if_it_is_named(api: Api, tmp_path: Path) -> None:
+    seen: list[bytes] = []
+    async with secure(tmp_path) as url, tunnel(seen) as port:
+        with pytest.raises(Permanent, match=r"certificate is not trusted .* \[network\] ca_file") as caught:
+            await api.batches(url=url)
+        assert caught.value.code == "tls"
+        await api.pool.close()
+        through(api, f"http://127.0.0.1:{port}", ca_file=tmp_path / "cert.pem")
+        assert len(await api.ids(url=url)) == 10
+        assert seen == [f"CONNECT {url.split('/')[2]} HTTP/1.1".encode()]
+        await api.pool.close()

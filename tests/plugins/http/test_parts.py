@@ -1,0 +1,169 @@
+"""The small parts of the HTTP source, each by itself: values in requests, values from responses, and bodies."""
+
+import gzip
+import json
+from typing import Any
+
+import pytest
+from multidict import CIMultiDict
+from yarl import URL
+
+from collect_node.plugin import Permanent
+from plugins.http.body import Unreadable, detect, read, unpack
+from plugins.http.fetch import Answer, Request
+from plugins.http.selector import Selector, is_true
+from plugins.http.template import misspelt, place, place_in_url
+
+DAY = "2024-01-05T10:00:00Z"
+
+
+@pytest.mark.parametrize(
+    ("template", "placed"),
+    [
+        ("{since}", DAY),
+        ("{since:%Y/%m/%d}", "2024/01/05"),
+        ("{since:epoch}", 1704448800),
+        ("{since:epoch_ms}", 1704448800000),
+        ("updated >= '{since:%Y-%m-%dT%H:%M}'", "updated >= '2024-01-05T10:00'"),
+        ("{cursor}", None),
+        ("after {cursor}", None),
+        ("{page:0}", 7),
+        ({"page": "{page}", "after": "{cursor}", "sort": None}, {"page": 7, "sort": None}),
+        (["{parent.id}", {"deep": ["{cursor}"]}], ["a/b", {"deep": []}]),
+        ("query { issues(id: 5) {id} }", "query { issues(id: 5) {id} }"),
+    ],
+)
+def test_values_are_placed(template: Any, placed: Any) -> None:
+    assert place(template, {"since": DAY, "page": 7, "parent.id": "a/b"}) == placed
+
+
+def test_a_cursor_that_counts_seconds_is_a_time_too() -> None:
+    assert place("{since:%Y-%m-%d}", {"since": 1704448800}) == "2024-01-05"
+    assert place("{since:epoch}", {"since": 1704448800000}) == 1704448800
+
+
+def test_values_in_a_url_are_escaped_but_a_url_stays_one() -> None:
+    values = {"parent.id": "a/b?c", "parent.url": "https://files.example/x?sig=1%2F2", "since": None}
+    assert place_in_url("http://x/rooms/{parent.id}/visitors", values) == "http://x/rooms/a%2Fb%3Fc/visitors"
+    assert place_in_url("{parent.url}", values) == "https://files.example/x?sig=1%2F2"
+    with pytest.raises(Permanent, match=r"set incremental\.start"):
+        place_in_url("http://x/{since}", values)
+
+
+def test_a_format_needs_a_time() -> None:
+    with pytest.raises(Permanent, match=r"'soon' is not a time"):
+        place("{since:epoch}", {"since": "soon"})
+
+
+def test_a_misspelt_placeholder_is_noticed() -> None:
+    assert misspelt({"a": ["{page}", "{curser}"]}) == "{curser} is not a placeholder; did you mean {cursor}?"
+    assert misspelt("{ viewer {login} }") is None
+
+
+def answer(body: Any, headers: dict[str, str] | None = None, links: dict[str, URL] | None = None) -> Answer:
+    url = URL("http://x/items")
+    return Answer(
+        request=Request(method="GET", url=url, headers={}), url=url, status=200, reason="", cookies={}, charset=None,
+        headers=CIMultiDict(headers or {}), links=links or {}, body=json.dumps(body).encode(),
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("path", "value"),
+    [
+        ("meta.next-cursor", "c1"),
+        ("@odata.nextLink", "http://x/2"),
+        ("meta.@odata.count", 3),
+        ('"@odata.nextLink"', "http://x/2"),
+        ("data[-1].id", 2),
+        ("data.-1.id", 2),
+        ("length(data) == `2`", True),
+        ("meta.page < meta.pages", True),
+        ("length(nothing)", None),
+        ("meta.nothing.at.all", None),
+        ("header:x-next", "h"),
+        ("link:next", "http://x/l"),
+        ("@", ...),
+    ],
+)
+def test_values_are_taken(path: str, value: Any) -> None:
+    document = {
+        "@odata.nextLink": "http://x/2",
+        "meta": {"next-cursor": "c1", "page": 1, "pages": 2, "@odata.count": 3},
+        "data": [{"id": 1}, {"id": 2}],
+    }
+    response = answer(document, {"X-Next": "h"}, {"next": URL("http://x/l")})
+    assert Selector(path).find(response) == (document if value is ... else value)
+
+
+def test_headers_say_no_in_text() -> None:
+    assert [is_true(value) for value in ("false", "0", "", None, 0, "1", "x", True)] == [False] * 5 + [
+        True
+    ] * 3
+
+
+def test_every_digit_is_kept_and_nan_is_null() -> None:
+    text = (
+        b'[{"id": 18446744073709551616, "sum": 955031734.1681486901, "pi": 3.141592653589793, "e": 1e2},'
+        b' {"id": 1, "sum": 0.30000000000000004, "money": 99999999999999.99}'
+    )
+    first, second = read(text + b"]", "json", None)
+    assert first == {
+        "id": 18446744073709551616,
+        "sum": "955031734.1681486901",
+        "pi": 3.141592653589793,
+        "e": 100,
+    }
+    assert second == {"id": 1, "sum": 0.30000000000000004, "money": "99999999999999.99"}
+    odd = read(text + b', {"a": NaN, "b": -Infinity, "c": 0.1}]', "json", None)
+    assert odd == [first, second, {"a": None, "b": None, "c": 0.1}]
+
+
+@pytest.mark.parametrize(
+    ("body", "content_type", "path", "document"),
+    [
+        (b'\xef\xbb\xbf{"a": 1}', "text/html", "/x", {"a": 1}),
+        ('{"a": "ä"}'.encode("latin-1"), "application/json", "/x", {"a": "ä"}),
+        ('{"a": "ä"}'.encode("utf-16"), "application/json", "/x", {"a": "ä"}),
+        (b'{"a": 1}\n\n{"a": 2}\n', "application/x-ndjson", "/x", [{"a": 1}, {"a": 2}]),
+        (b'{"a": 1}\n{"a": 2}', "application/json", "/x", [{"a": 1}, {"a": 2}]),
+        (b'{"a": 1}\noops\n', "text/plain", "/export.jsonl.gz", [{"a": 1}, "oops"]),
+        (b'a,b\r\n1,"x,\ny"\r\n', "text/csv; header=present", "/x", [["a", "b"], ["1", "x,\ny"]]),
+        ("a;b\n1,5;ä\n".encode("cp1252"), "text/plain", "/report.csv", [["a", "b"], ["1,5", "ä"]]),
+        (b"a\tb\n1\t2\n", "text/tab-separated-values", "/x", [["a", "b"], ["1", "2"]]),
+        (
+            b'<?xml version="1.0"?><r xmlns="urn:x"><i id="1"><t> x </t></i><i id="2">y</i><n/></r>',
+            "application/xml",
+            "/x",
+            {"r": {"i": [{"@id": "1", "t": "x"}, {"@id": "2", "#text": "y"}], "n": None}},
+        ),
+    ],
+)
+def test_bodies_are_read_in_their_format(body: bytes, content_type: str, path: str, document: Any) -> None:
+    assert read(body, detect(body, content_type, path), None) == document
+
+
+@pytest.mark.parametrize(
+    ("body", "form"),
+    [
+        (b"<!DOCTYPE html><html>", "csv"),
+        (b" <HTML><body>", "xml"),
+        (b"<r><i></r>", "xml"),
+        (b'<!DOCTYPE r [<!ENTITY a "aaaa">]><r>&a;</r>', "xml"),
+        (b'a,b\n"1,2', "csv"),
+        (b'{"a": 1', "json"),
+    ],
+)
+def test_other_bodies_are_unreadable(body: bytes, form: Any) -> None:
+    with pytest.raises(Unreadable):
+        read(body, form, None)
+
+
+def test_gzip_files_are_unpacked_up_to_the_limit() -> None:
+    packed = gzip.compress(b"x" * 1000)
+    assert unpack(packed, 1000) == b"x" * 1000
+    assert unpack(b"plain", 1) == b"plain"
+    with pytest.raises(OverflowError):
+        unpack(packed, 999)
+    with pytest.raises(Unreadable, match="too early"):
+        unpack(packed[:-8], 1000)

@@ -1,0 +1,225 @@
+"""Connections to SQL servers: silence, the transactions of dead hosts, PgBouncer, and the parameters of URLs."""
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from collect_node.plugin import Batch, Retryable, RunSummary, SinkContext
+from collect_node.plugin.options import OptionErrors, decode
+from collect_node.plugin.testing import plugin_context
+from plugins.sql.connection import server as create_database
+from plugins.sql.sink import SqlSink
+from plugins.sql.url import Access, parse
+from tests.plugins.databases import Base
+from tests.plugins.test_deadlines import DEADLINE, FOR_EVER, Relay, run_plugin
+
+pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+"""Drivers forget sockets that go silent while they connect."""
+
+AT_ONCE = 40
+"""Connections of one test. The servers allow 100."""
+
+
+def redirect(base: Base, host: str) -> str:
+    return base.url.replace(base.server.partition("@")[2], host)
+
+
+@pytest.mark.parametrize(
+    ("server", "plugin"),
+    [
+        *((server, f"{role} sql") for server in ("postgresql", "mariadb") for role in ("source", "sink")),
+        ("mariadb", "source mysql-changes"),
+    ],
+)
+async def test_a_connection_that_goes_silent_ends_the_attempt(
+    server: str, plugin: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    base = Base(request.getfixturevalue(server))
+    base.run("CREATE TABLE t (id int PRIMARY KEY, v text)", "INSERT INTO t VALUES (1, 'a')")
+
+    def run(host: str, number: int) -> Any:
+        own = {"sink sql": {"table": f"t{number}"}, "source mysql-changes": {"idle": 0.01}}.get(plugin, {})
+        options = {"url": redirect(base, host), "table": "t", "timeout": FOR_EVER, "tls": "off"}
+        return run_plugin(plugin, options | own, tmp_path)  # type: ignore[operator]  # all are dicts
+
+    working = Relay(parse(base.url).port, math.inf)
+    async with working.listen() as host:
+        await run(host, -1)
+    assert True in working.keepalive
+
+    monkeypatch.setattr(
+        "plugins.sql.server.GRACE", 3 * DEADLINE - FOR_EVER
+    )  # shortens only the client's deadline
+    for dialect in ("postgresql", "mysql"):
+        monkeypatch.setattr(f"plugins.sql.{dialect}.MAX_CLEANUP", DEADLINE)
+    limits = range(0, working.messages, working.messages // AT_ONCE + 1)
+    async with contextlib.AsyncExitStack() as relays:
+        hosts = [await relays.enter_async_context(Relay(parse(base.url).port, n).listen()) for n in limits]
+        tasks = [*map(asyncio.create_task, map(run, hosts, limits))]
+        _, hanging = await asyncio.wait(tasks, timeout=FOR_EVER / 2)
+        assert not hanging
+    errors = [task.exception() for task in tasks]
+    assert "no answer within" in str(errors[0])
+    assert [error for error in errors if not isinstance(error, Retryable | None)] == []
+
+
+@contextlib.asynccontextmanager
+async def open_sink(url: str, table: str) -> AsyncIterator[tuple[SqlSink, Any]]:
+    sink = SqlSink()
+    await sink.initialize(plugin_context(SqlSink.Options(url=url, table=table, tls="off")))
+    try:
+        yield sink, await sink.open(SinkContext(task="t", run="r", shard="0"))
+    finally:
+        await sink.shutdown()
+
+
+async def store(sink: SqlSink, number: int) -> None:
+    await sink.write(Batch("", [{"id": number}], number - 1 or None, number))
+    await sink.commit(number - 1 or None, number)
+
+
+@pytest.mark.parametrize("server", ["postgresql", "pgbouncer", "mysql8", "mariadb"])
+async def test_the_transaction_of_a_frozen_host_does_not_block_a_takeover(
+    server: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The host freezes at each step of a commit. The frozen attempt can then still be cancelled."""
+    for dialect in ("postgresql", "mysql"):
+        monkeypatch.setattr(f"plugins.sql.{dialect}.MAX_CLEANUP", DEADLINE)
+    base = Base(request.getfixturevalue("postgresql" if server == "pgbouncer" else server))
+    port, waits = parse(request.getfixturevalue(server)).port, []
+
+    async def take_over(table: str) -> None:
+        while True:
+            try:
+                async with open_sink(redirect(base, f"127.0.0.1:{port}"), table) as (sink, position):
+                    if position == 2:
+                        await store(sink, 3)
+                    return await sink.publish(RunSummary(task="t", run="r", shards=("0",), records=3))
+            except Retryable as error:
+                waits.append(error.patience)
+
+    async def freeze(step: int) -> None:
+        relay, table = Relay(port, FOR_EVER**3), f"t{step}"
+        async with relay.listen() as host, open_sink(redirect(base, host), table) as (sink, _):
+            await store(sink, 1)
+            before = relay.messages
+            await store(sink, 2)
+            await prepared.wait()
+            monkeypatch.setattr("plugins.sql.server.MAX_LOCK_WAIT", 1)
+            for dialect in ("postgresql", "mysql"):
+                monkeypatch.setattr(f"plugins.sql.{dialect}.MAX_STALL", 2)
+            relay.limit = 2 * relay.messages - before - step  # that many messages before the end of a commit
+            frozen = asyncio.create_task(store(sink, 3))
+            while relay.messages <= relay.limit and not frozen.done():
+                await asyncio.sleep(0.01)
+            await take_over(table)
+            frozen.cancel()
+            await asyncio.gather(frozen, return_exceptions=True)
+
+    steps = range(1, 18) if server == "postgresql" else (2, 5)  # the pool of PgBouncer has three connections
+    prepared = asyncio.Barrier(len(steps))
+    async with asyncio.timeout(FOR_EVER):
+        await asyncio.gather(*map(freeze, steps))
+    assert any(waits)
+    for step in steps:
+        assert sorted(row["id"] for row in base.table(f"t{step}")) == [1, 2, 3]
+
+
+async def test_a_lock_wait_spares_the_sessions_of_other_tasks(
+    postgresql: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A source and the sink of another table are in the middle of a statement, as they are on a slow network."""
+    base = Base(postgresql)
+    base.run("CREATE TABLE t (id int)")
+    async with contextlib.AsyncExitStack() as stack:
+        others = [create_database(Access(place=parse(base.url), target=name)) for name in ("", ".other")]
+        for db in others:
+            stack.push_async_callback((await db.connect()).close)
+            await db.begin(read_only=False)
+            await db.columns("t")
+        monkeypatch.setattr("plugins.sql.server.MAX_LOCK_WAIT", 1.5)
+        sink, _ = await stack.enter_async_context(open_sink(base.url, "t"))
+        await others[0].run("LOCK TABLE _collect_positions")
+        monkeypatch.setattr("plugins.sql.postgresql.MAX_STALL", 1)
+        with pytest.raises(Retryable, match="holds a lock"):
+            await store(sink, 1)
+        for db in others:
+            await db.end(commit=True)
+
+
+async def test_a_large_commit_is_sent_in_short_statements(postgresql: str) -> None:
+    """One long COPY would be taken for a stalled one."""
+    base = Base(postgresql)
+    base.run("CREATE TABLE t (id int, v text, sent timestamptz DEFAULT statement_timestamp())")
+    records = [{"id": n, "v": 'a\n"\\.\n' * 10_000} for n in range(40)]
+    db = await create_database(Access(place=parse(base.url))).connect()
+    await db.insert(None, "t", {name: [record[name] for record in records] for name in ("id", "v")})
+    await db.close()
+    assert base.rows("SELECT id, v FROM t ORDER BY id") == records
+    assert len(base.rows("SELECT DISTINCT sent FROM t")) > 2
+
+
+async def test_sources_and_sinks_share_the_connections_of_pgbouncer(
+    postgresql: str, pgbouncer: str, tmp_path: Path
+) -> None:
+    base = Base(postgresql)
+    base.run("CREATE TYPE mood AS ENUM ('ok')", "CREATE TABLE t (id int PRIMARY KEY, v text, m mood[])")
+    base.run("INSERT INTO t SELECT n, 'v', '{ok}' FROM generate_series(1, 500) AS n")
+    url = f"{pgbouncer}/{base.name}"
+    await asyncio.gather(
+        *(run_plugin("source sql", {"url": url, "table": "t"}, tmp_path) for _ in range(4)),
+        *(run_plugin("sink sql", {"url": url, "table": f"t{n}"}, tmp_path) for n in range(4)),
+    )
+    assert [len(base.table(f"t{n}")) for n in range(4)] == [2] * 4
+    base.url = url
+    leftovers = "SELECT name FROM pg_prepared_statements WHERE statement NOT LIKE '%pg_prepared_statements%'"
+    assert [base.rows(f"{leftovers} -- {n}") for n in range(3)] == [[]] * 3
+
+
+@pytest.mark.parametrize(
+    ("query", "option", "tls"),
+    [
+        ("sslmode=require", "auto", "on"),
+        ("sslmode=require", "verify", "verify"),
+        ("sslmode=disable", "auto", "off"),
+        ("sslmode=disable", "on", "on"),
+        ("sslmode=verify-full&sslrootcert=system", "on", "verify"),
+        ("sslmode=require&channel_binding=require", "auto", "verify"),
+        ("ssl-mode=REQUIRED&charset=utf8mb4", "auto", "on"),
+        ('ssl={"rejectUnauthorized":true}', "auto", "verify"),
+        ("pgbouncer=true&connect_timeout=15&application_name=etl", "auto", "auto"),
+    ],
+)
+def test_a_url_chooses_the_encryption(query: str, option: Any, tls: str) -> None:
+    assert Access(place=parse(f"postgresql://u@h/d?{query}"), tls=option).tls == tls
+
+
+@pytest.mark.parametrize(("mode", "encrypted"), [("REQUIRED", True), ("DISABLED", False)])
+async def test_the_server_sees_the_encryption_of_the_url(mysql8: str, mode: str, encrypted: bool) -> None:
+    db = await create_database(Access(place=parse(f"{mysql8}/?ssl-mode={mode}"))).connect()
+    [[_, cipher]] = await db.rows("SHOW SESSION STATUS LIKE 'Ssl_cipher'")
+    await db.close()
+    assert bool(cipher) == encrypted
+
+
+@pytest.mark.parametrize(
+    ("query", "message"),
+    [
+        ("sslrootcert=/etc/shadow", "only these values for sslrootcert: system"),
+        ("sslmode=sometimes", "only these values for sslmode"),
+        ("application_name=a'b", "allows only this for application_name"),
+        ("password=hunter2", "password: is part of the URL"),
+        *(
+            (f"{name}=/x", f"unsupported parameter '{name}'")
+            for name in ("sslkey", "passfile", "host", "options")
+        ),
+    ],
+)
+def test_other_parameters_are_refused_by_name(query: str, message: str) -> None:
+    with pytest.raises(OptionErrors, match=message):
+        decode(SqlSink.Options, {"url": f"postgresql://u@h/d?{query}", "table": "t"})

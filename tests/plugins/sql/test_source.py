@@ -1,0 +1,389 @@
+"""Databases as a source, on real servers. `test_sql_collector` has the cases of SQLite."""
+
+import asyncio
+import contextlib
+import time
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from collect_node.plugin import (
+    CollectContext,
+    CollectError,
+    CollectRequest,
+    Permanent,
+    Range,
+    Record,
+    Since,
+)
+from collect_node.plugin.options import OptionErrors, decode
+from collect_node.plugin.testing import plugin_context
+from plugins import boundary
+from plugins.net import NetworkRules
+from plugins.sql import scan, shards
+from plugins.sql.source import SqlSource
+from tests.plugins.databases import Base, base, mysql, postgres
+from tests.plugins.sample_data import collected, full
+
+__all__ = ["base", "mysql", "postgres"]
+
+
+async def rows(base: Base, request: CollectRequest | None = None, **options: Any) -> list[Record]:
+    chosen = SqlSource.Options(url=base.url, **options)
+    return (await collected(SqlSource, chosen, Path(), request))[1]
+
+
+def wrong(base: Base) -> dict[str, dict[str, Any]]:
+    """Options that cannot work. {error}: what they lead to."""
+    other = base.url.replace(base.name, "nothing")
+    return {
+        "source-missing: .*check the database": {"url": other, "table": "t"},
+        "source-missing: .*has no table 'town'; did you mean towns?": {"table": "town"},
+        "source-missing: .*has no table 'x'; it has: Mixed, towns": {"table": "x"},
+        "unreachable: .*it does not encrypt connections": {"table": "towns", "tls": "on"},
+        "field: towns: has no field 'nam'; did you mean name?": {"table": "towns", "key": "nam"},
+        "query: .*syntax error|error in your SQL syntax": {"query": "SELEC 1", "key": "id"},
+        "query: .*syntax.*;": {"query": "SELECT 1 AS id; DROP TABLE towns", "key": "id"},
+        "query: .*syntax": {"query": "DELETE FROM towns", "key": "id"},
+        "key: Mixed: has no primary key; set the option key": {"table": "Mixed"},
+    }
+
+
+async def test_errors_name_the_remedy(base: Base) -> None:
+    quote = '"{}"' if base.server.startswith("postgresql") else "`{}`"
+    base.run(
+        "CREATE TABLE towns (id int PRIMARY KEY, name varchar(9))",
+        "INSERT INTO towns VALUES (1, NULL)",
+        f"CREATE TABLE {quote.format('Mixed')} (id int)",
+    )
+    found = {}
+    for expected, options in wrong(base).items():
+        collector = SqlSource()
+        await collector.initialize(plugin_context(SqlSource.Options(**{"url": base.url, **options})))
+        try:
+            await collector.plan(full())
+        except CollectError as error:
+            found[expected] = f"{error.code}: {error}"
+        await collector.shutdown()
+    for expected in wrong(base):
+        with pytest.raises(CollectError, match=expected):
+            raise CollectError(found.get(expected, "no error"))
+
+
+async def test_the_network_rules_hold(base: Base) -> None:
+    collector = SqlSource()
+    context = plugin_context(SqlSource.Options(url=base.url, table="t"))
+    await collector.initialize(msgspec.structs.replace(context, network=NetworkRules()))
+    with pytest.raises(Permanent, match=r"127\.0\.0\.1, which is loopback; to allow it, add"):
+        await collector.plan(full())
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"table": "t"}, "url: is missing"),
+        ({"url": "oracle://h/d", "table": "t"}, "url: must begin with mysql://, postgresql:// or sqlite:"),
+        ({"url": "mysql://u:secret@h/d", "table": "t"}, "password: is part of the URL"),
+        ({"url": "mysql://h/d#x", "table": "t"}, "url: must have the form"),
+        ({"url": "mysql://h:port/d", "table": "t"}, "url: must have the form"),
+        ({"url": "mysql://h/d", "table": "t"}, "url: must name the user"),
+        ({"url": "mysql://u@h/d"}, "table: needs exactly one of table, schema and query"),
+        (
+            {"url": "mysql://u@h/d", "table": "t", "query": "SELECT 1", "key": "id"},
+            "table: needs exactly one",
+        ),
+        ({"url": "mysql://u@h/d", "query": "SELECT 1 AS id"}, "key: is missing"),
+        (
+            {"url": "mysql://u@h/d", "table": "t", "password": "open"},
+            "must name a secret, not contain its value",
+        ),
+    ],
+)
+def test_options_that_cannot_be(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(OptionErrors) as caught:
+        decode(SqlSource.Options, options)
+    assert message in str(caught.value).replace("/", "", 1)
+    assert "u:secret" not in str(caught.value.problems)
+
+
+MYSQL_TYPES = {
+    "id bigint unsigned PRIMARY KEY": ("18446744073709551615", 18446744073709551615, "integer"),
+    "price decimal(10,2)": ("12.50", 12.5, "decimal(10,2)"),
+    "exact decimal(30,20)": ("0.12345678901234567890", "0.12345678901234567890", "decimal(30,20)"),
+    "whole decimal(18,0)": ("123456789012345678", 123456789012345678, "decimal(18,0)"),
+    "real4 float": ("1.2345678", 1.2345678, "number"),
+    "real8 double": ("0.1", 0.1, "number"),
+    "local_at datetime(6)": ("'2024-01-05 10:00:00.123456'", "2024-01-05T10:00:00.123456", "datetime"),
+    "never datetime": ("'0000-00-00'", "0000-00-00T00:00:00", "datetime"),
+    "at timestamp(3) NULL": ("'2024-01-05 10:00:00.120'", "2024-01-05T10:00:00.12Z", "timestamp"),
+    "day date": ("'2024-01-05'", "2024-01-05", "date"),
+    "took time(1)": ("'-25:06:17.5'", "-25:06:17.5", "time"),
+    "y year": ("2024", 2024, "integer"),
+    "flag boolean": ("TRUE", 1, "integer"),
+    "bits bit(9)": ("300", 300, "integer"),
+    "raw blob": ("x'00ff'", "AP8=", "binary"),
+    "name varchar(9) CHARACTER SET latin1": ("'é'", "é", "text"),
+    "letter enum('a','b')": ("'b'", "b", "text"),
+    "data json": ("""'{"a": [1, null, "é"]}'""", {"a": [1, None, "é"]}, "json"),
+    "empty int": ("NULL", None, "integer"),
+}
+POSTGRESQL_TYPES = {
+    "id uuid PRIMARY KEY": (f"'{(uuid := '01234567-89ab-cdef-0123-456789abcdef')}'", uuid, "text"),
+    "price numeric(10,2)": ("12.50", 12.5, "decimal(10,2)"),
+    "exact numeric": ("0.12345678901234567890", "0.12345678901234567890", "decimal"),
+    "real4 real": ("1.1", 1.1, "number"),
+    "real8 double precision": ("'-infinity'", "-inf", "number"),
+    "local_at timestamp": ("'2024-01-05 10:00:00.123456'", "2024-01-05T10:00:00.123456", "datetime"),
+    "at timestamptz": ("'2024-01-05 10:00:00.12+05:30'", "2024-01-05T04:30:00.12Z", "timestamp"),
+    "never timestamptz": ("'infinity'", "infinity", "timestamp"),
+    "day date": ("'2024-01-05'", "2024-01-05", "date"),
+    "took interval": ("'1 day 2 hours'", "P1DT2H", "text"),
+    "flag boolean": ("true", True, "boolean"),
+    "raw bytea": (r"'\x00ff'", "AP8=", "binary"),
+    "name char(3)": ("'é'", "é  ", "text"),
+    "data jsonb": ("""'{"a": [1, null, "é"]}'""", {"a": [1, None, "é"]}, "json"),
+    "numbers int[]": ("'{1,NULL,3}'", [1, None, 3], "json"),
+    "times timestamptz[]": ("'{2024-01-05 10:00+00}'", ["2024-01-05 10:00:00+00"], "json"),
+    "address inet": ("'10.0.0.1/8'", "10.0.0.1/8", "text"),
+    "empty int": ("NULL", None, "integer"),
+}
+
+
+@pytest.mark.parametrize(("server", "types"), [("mysql", MYSQL_TYPES), ("postgres", POSTGRESQL_TYPES)])
+async def test_values_lose_nothing(
+    server: str, types: dict[str, tuple[str, Any, str]], request: pytest.FixtureRequest
+) -> None:
+    base = request.getfixturevalue(server)
+    base.run(
+        *(["SET sql_mode = ''"] if server == "mysql" else []),
+        f"CREATE TABLE t ({', '.join(types)})",
+        f"INSERT INTO t VALUES ({', '.join(literal for literal, _, _ in types.values())})",
+    )
+    names = [definition.partition(" ")[0] for definition in types]
+    [record] = await rows(base, table="t")
+    assert record == dict(zip(names, (value for _, value, _ in types.values()), strict=True))
+    assert [type(value) for value in record.values()] == [type(value) for _, value, _ in types.values()]
+    collector = SqlSource()
+    await collector.initialize(plugin_context(SqlSource.Options(url=base.url, table="t")))
+    [stream] = await collector.discover()
+    await collector.shutdown()
+    assert (stream.name, stream.key) == ("t", ("id",))
+    assert stream.fields == dict(zip(names, (kind for _, _, kind in types.values()), strict=True))
+
+
+@pytest.mark.parametrize("name", ['we"`ird; --', "select", "Mixed Case", "100 %s ? $1 :x", "ü.b"])
+async def test_names_are_quoted(base: Base, name: str) -> None:
+    quote = '"' if base.server.startswith("postgresql") else "`"
+    quoted = f"{quote}{name.replace(quote, quote * 2)}{quote}"
+    base.run(f"CREATE TABLE {quoted} ({quoted} int PRIMARY KEY)", f"INSERT INTO {quoted} VALUES (1), (2)")
+    since = full(mode="incremental", since=Since(name, 1))
+    assert await rows(base, table=name) == [{name: 1}, {name: 2}]
+    assert await rows(base, since, table=name, key=name) == [{name: 2}]
+    assert await rows(base, query=f"SELECT * FROM {quoted} -- '%s' ?", key=name) == [{name: 1}, {name: 2}]
+
+
+@pytest.mark.parametrize(
+    ("columns", "values"),
+    [
+        ("a int, b varchar(9), PRIMARY KEY (a, b)", [(a, b) for a in (1, 2, 3) for b in ("x", "y", "ö")]),
+        ("a varchar(20) PRIMARY KEY, b int", [(f"k{number:02d}'", number) for number in range(30)]),
+        ("a decimal(30,10) PRIMARY KEY, b int", [(f"{number}.0000000001", number) for number in range(9)]),
+        (
+            "a timestamp(6) NOT NULL, b int, UNIQUE (a)",
+            [(f"2024-01-05 10:00:00.00000{n}", n) for n in range(9)],
+        ),
+        ("a int PRIMARY KEY, b int", [(number, number) for number in (-(2**31), -3, 0, 7, 2**31 - 1)]),
+    ],
+    ids=["composite", "text", "decimal", "time", "sparse"],
+)
+@pytest.mark.parametrize("count", [1, 4])
+async def test_keys_cut_a_table_into_shards(
+    base: Base, columns: str, values: list[tuple[Any, ...]], count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Pages of two rows end everywhere, also between rows whose first columns are equal."""
+    monkeypatch.setattr(shards, "SMALL", 1)
+    monkeypatch.setattr(scan, "ROWS", 2)
+    base.run(f"CREATE TABLE t ({columns})")
+    for a, b in values:
+        base.run(f"INSERT INTO t VALUES ('{str(a).replace(chr(39), chr(39) * 2)}', '{b}')")
+    options = SqlSource.Options(url=base.url, table="t")
+    plans, found, _ = await collected(SqlSource, options, Path(), full(hints={"shards": count}))
+    assert len(found) == len(values)
+    assert sorted(str(record["b"]) for record in found) == sorted(str(b) for _, b in values)
+    assert (len(plans) > 1) == (count > 1)
+
+
+async def test_a_query_without_a_unique_key_keeps_equal_rows_together(
+    base: Base, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scan, "ROWS", 3)
+    base.run("CREATE TABLE t (id int PRIMARY KEY, team int)")
+    base.run(f"INSERT INTO t VALUES {', '.join(f'({number}, {number % 3})' for number in range(40))}")
+    found = await rows(base, query="SELECT team, id FROM t", key="team")
+    assert sorted(record["id"] for record in found) == [*range(40)]
+
+
+@pytest.mark.parametrize("index", [True, False])
+async def test_more_nulls_than_a_run_can_note(
+    base: Base, index: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without keys in the sinks they are set aside, by the first run too."""
+    monkeypatch.setattr(boundary, "MAX_KEYS", 0)
+    time = "datetime(6)" if base.server.startswith("mysql") else "timestamp"
+    base.run(
+        f"CREATE TABLE t (id int PRIMARY KEY, at {time})", *(["CREATE INDEX i ON t (at)"] if index else [])
+    )
+    base.run(
+        "INSERT INTO t VALUES (1, '2024-01-05 10:00:00.000001'), (2, NULL), (3, '2024-01-05 10:00:00.000002')"
+    )
+    options = SqlSource.Options(url=base.url, table="t")
+
+    async def run(since: Since) -> tuple[list[int], list[int]]:
+        _, records, rejected = await collected(
+            SqlSource, options, Path(), full(mode="incremental", since=since)
+        )
+        return sorted(record["id"] for record in records), sorted(letter.raw["id"] for letter in rejected)
+
+    cursor = "2024-01-05T10:00:00.000002"
+    assert await run(Since("at")) == ([1, 3], [2])
+    assert await run(Since("at", keyed=True)) == ([1, 2, 3], [])
+    base.run(
+        "INSERT INTO t VALUES (4, '2024-01-05 10:00:00.000002'), (5, '2024-01-05 10:00:00.000003'), (6, NULL)"
+    )
+    assert await run(Since("at", cursor)) == ([5], [2, 6])
+    assert await run(Since("at", cursor, inclusive=True, keyed=True)) == ([2, 3, 4, 5, 6], [])
+
+
+async def test_rows_that_change_during_a_run_are_left_to_the_next(base: Base) -> None:
+    """Otherwise the cursor could pass a row that changed after it was read."""
+    base.run(
+        "CREATE TABLE t (id int PRIMARY KEY, version int NOT NULL)",
+        "INSERT INTO t VALUES (1, 1), (2, 2), (3, 3)",
+    )
+    collector, request = SqlSource(), full(mode="incremental", since=Since("version"))
+    await collector.initialize(plugin_context(SqlSource.Options(url=base.url, table="t")))
+    plans = await collector.plan(request)
+    base.run("UPDATE t SET version = 4 WHERE id = 1", "UPDATE t SET version = 5 WHERE id = 3")
+    contexts = [CollectContext(request=request, shard=plan) for plan in plans]
+    batches = [batch for context in contexts async for batch in collector.collect(context)]
+    await collector.shutdown()
+    assert [record["id"] for batch in batches for record in batch.records] == [2]
+    assert [record["id"] for record in await rows(base, full(since=Since("version", 2)), table="t")] == [1, 3]
+
+
+@pytest.mark.parametrize(
+    ("field", "bound", "message"),
+    [
+        (
+            "id",
+            "2024-01-01",
+            "holds integer values; if these are seconds since 1970, write 1704067200 for this time",
+        ),
+        ("at", 5, "holds date values; 5 cannot be compared"),
+    ],
+)
+async def test_a_range_of_another_kind_is_refused(base: Base, field: str, bound: Any, message: str) -> None:
+    base.run("CREATE TABLE t (id int PRIMARY KEY, at date)")
+    to = "2024-02-01" if isinstance(bound, str) else 9
+    with pytest.raises(Permanent, match=message):
+        await rows(base, full(mode="range", range=Range(field=field, from_=bound, to=to)), table="t")
+
+
+async def test_all_tables_of_a_schema(base: Base) -> None:
+    schema = base.name if base.server.startswith("mysql") else "public"
+    for table in ("a", "Ü x", "audit_1"):
+        quoted = f'"{table}"' if schema == "public" else f"`{table}`"
+        base.run(
+            f"CREATE TABLE {quoted} (id int PRIMARY KEY, at timestamp NULL)",
+            f"INSERT INTO {quoted} (id) VALUES (1)",
+        )
+    options = SqlSource.Options(url=base.url, schema=schema, exclude=["audit_*"])
+    collector, request = SqlSource(), full()
+    await collector.initialize(plugin_context(options))
+    found = {}
+    for plan in await collector.plan(request):
+        async for batch in collector.collect(CollectContext(request=request, shard=plan)):
+            found[batch.stream] = batch.records
+    assert found == {"a": [{"id": 1, "at": None}], "Ü x": [{"id": 1, "at": None}]}
+    await collector.plan(full(mode="incremental", since=Since("at")))
+    with pytest.raises(
+        Permanent, match="the field 'id' is not a time, so one cursor cannot serve several tables"
+    ):
+        await collector.plan(full(mode="incremental", since=Since("id")))
+    with pytest.raises(Permanent, match="a range of several tables cannot be recorded"):
+        await collector.plan(full(mode="range", range=Range(field="id", from_=1, to=2)))
+    await collector.shutdown()
+
+
+async def test_a_source_cannot_write(base: Base) -> None:
+    base.run("CREATE TABLE t (id int PRIMARY KEY)")
+    if base.server.startswith("mysql"):
+        base.run(
+            "SET GLOBAL log_bin_trust_function_creators = 1",
+            "CREATE FUNCTION f() RETURNS int MODIFIES SQL DATA BEGIN INSERT INTO t VALUES (1); RETURN 1; END",
+        )
+    else:
+        base.run("CREATE FUNCTION f() RETURNS int LANGUAGE sql AS 'INSERT INTO t VALUES (1) RETURNING 1'")
+    with pytest.raises(Permanent, match="a source may only read"):
+        await rows(base, query="SELECT f() AS id", key="id")
+    assert base.table("t") == []
+
+
+async def test_a_source_rolls_back_what_a_read_only_transaction_allows(postgres: Base) -> None:
+    postgres.run("SELECT lo_from_bytea(4242, 'abc')")
+    query = "SELECT 1 AS id, (SELECT count(lo_unlink(oid)) FROM pg_largeobject_metadata) AS n"
+    with contextlib.suppress(Permanent):  # since version 16 the server refuses it
+        await rows(postgres, query=query, key="id")
+    assert len(postgres.table("pg_largeobject_metadata")) == 1
+
+
+async def test_a_query_stays_in_a_read_only_transaction_after_a_page_was_cut(
+    mysql: Base, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Cutting a page replaces the connection."""
+    monkeypatch.setattr(scan, "BYTES", 1000)
+    mysql.run(
+        "CREATE TABLE t (id int, note text)", "INSERT INTO t SELECT seq, repeat('x', 100) FROM seq_1_to_30"
+    )
+    records = await rows(mysql, query="SELECT id, note, 1 - @@in_transaction AS outside FROM t", key="id")
+    assert [record["outside"] for record in records] == [0] * 30
+
+
+async def test_a_cancelled_query_ends_on_the_server(base: Base) -> None:
+    if base.server.startswith("mysql"):
+        sleep = "SELECT sleep(60) AS id"
+        busy = "SELECT 1 FROM information_schema.processlist WHERE info LIKE '%sleep(60)%' AND info NOT LIKE '%list%'"
+    else:
+        sleep = "SELECT 1 AS id FROM pg_sleep(60)"
+        busy = (
+            "SELECT 1 FROM pg_stat_activity WHERE state = 'active' AND query LIKE '%pg_sleep(60)%' "
+            "AND pid <> pg_backend_pid()"
+        )
+    collector = SqlSource()
+    await collector.initialize(plugin_context(SqlSource.Options(url=base.url, query=sleep, key="id")))
+    task = asyncio.create_task(collector.plan(full()))
+    await until(lambda: bool(base.rows(busy)))
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    await collector.shutdown()
+    await until(lambda: not base.rows(busy))
+
+
+async def until(true: Any) -> None:
+    end = time.monotonic() + 10
+    while not await asyncio.to_thread(true):
+        assert time.monotonic() < end
+        await asyncio.sleep(0.05)
+
+
+async def test_large_values_end_a_page(base: Base, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The rest of the page is not read into memory."""
+    monkeypatch.setattr(scan, "BYTES", 200_000)
+    text = "longtext" if base.server.startswith("mysql") else "text"
+    base.run(f"CREATE TABLE t (id int PRIMARY KEY, note {text})")
+    base.run(f"INSERT INTO t VALUES {', '.join(f'({number}, repeat(0, 1000))' for number in range(2000))}".replace(
+        "repeat(0,", "repeat('x',"))  # fmt: skip
+    assert [record["id"] for record in await rows(base, table="t")] == [*range(2000)]

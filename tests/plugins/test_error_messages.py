@@ -1,0 +1,482 @@
+"""What goes wrong with every system, and what its plugins then tell the user: the thing, and what to do."""
+
+import contextlib
+import random
+import re
+import shutil
+import socket
+import ssl
+import tempfile
+import threading
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from aiohttp import web
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, CollectError, RunSummary, SinkContext
+from collect_node.plugin.options import OptionErrors, decode, resolve
+from collect_node.plugin.testing import FolderRoots, plugin_context
+from plugins.http.session import Web
+from plugins.net import NetworkRules
+from tests.plugins.buckets import bucket
+from tests.plugins.databases import Base, postgres
+from tests.plugins.http_server import always, serving
+from tests.plugins.sample_data import full
+from tests.reference import ROOT, plugins_of
+from tests.scenarios.rights import mounted, needs_mounts
+
+__all__ = ["bucket", "postgres"]
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning"
+)
+"""The driver of MongoDB forgets a socket if its client is closed while it connects."""
+
+PLUGINS = plugins_of(ROOT)
+KINDS = {"source": "collector", "sink": "sink"}
+SECRET = "canary-5f1e"
+"""The value of each secret. No message may have it."""
+LONG = random.Random(1).randbytes(100_000).hex()
+"""Does not fit on the disk of a test."""
+ANY = {"secret": "ANY"}
+
+
+class System(NamedTuple):
+    """Plugins, and the options that fit. `options`: those of all. `{host}` stands for the server."""
+
+    options: dict[str, Any]
+    plugins: dict[str, dict[str, Any]]
+
+
+SYSTEMS = {
+    "mariadb": System(
+        {"url": "mysql://root@{host}/mysql", "password": ANY, "table": "none"},
+        {"source sql": {}, "source mysql-changes": {}, "sink sql": {}},
+    ),
+    "postgresql": System(
+        {"url": "postgresql://locked@{host}/postgres", "password": ANY, "table": "none"},
+        {"source sql": {}, "sink sql": {}},
+    ),
+    "mongodb": System(
+        {"url": "mongodb://ann@{host}/shop?authSource=admin", "password": ANY, "collection": "none"},
+        {"source mongodb": {}, "source mongodb-changes": {}, "sink mongodb": {}},
+    ),
+    "rabbitmq": System(
+        {"url": "amqp://guest@{host}", "password": ANY},
+        {"source rabbitmq": {"queue": "none"}, "sink rabbitmq": {"routing_key": "none"}},
+    ),
+    "redis": System(
+        {"url": "redis://ann@{host}", "password": ANY},
+        {
+            "source redis": {"keys": "*"},
+            "source redis-list": {"key": "none"},
+            "source redis-stream": {"key": "none"},
+            "sink redis": {"list": "none"},
+        },
+    ),
+    "s3": System(
+        {"s3": {"endpoint": "http://{host}", "access_key": "me", "secret_key": ANY}},
+        {"source csv": {"path": "s3://none/a.csv"}, "sink jsonl": {"path": "s3://none/out"}},
+    ),
+    "api": System(
+        {"url": "http://{host}/none", "auth": {"type": "bearer", "token": ANY}},
+        {"source http": {}, "sink http": {}},
+    ),
+    "file": System(
+        {},
+        {
+            "source csv": {"path": "none.csv"},
+            "source sql": {"path": "none.db", "table": "none"},
+            "sink csv": {"path": "out"},
+            "sink jsonl": {"path": "out"},
+            "sink parquet": {"path": "out"},
+            "sink sql": {"path": "out.db", "table": "t"},
+        },
+    ),
+    "url": System({"path": "http://{host}/none", "headers": {"X-Key": ANY}}, {"source csv": {}}),
+}
+
+
+async def failure(plugin: str, options: Any, folder: Path, network: NetworkRules | None = None) -> str:
+    """The error with which a run ends."""
+    role, _, name = plugin.partition(" ")
+    kind = PLUGINS.get(KINDS[role], name)
+    session = Web(NetworkRules(allow=["127.0.0.0/8"], ca_file=EXPIRED))
+    made, given = kind(), resolve(kind.Options, options, lambda name: "secret" if name == "S3" else SECRET)
+    context = plugin_context(given, roots=FolderRoots(folder), http=session.session)
+    await made.initialize(replace(context, network=network))
+    with pytest.raises(CollectError) as caught:
+        await (_read(made) if role == "source" else _write(made))
+    with contextlib.suppress(CollectError):
+        await made.shutdown()
+    await session.close()
+    return str(caught.value)
+
+
+async def _read(source: Any) -> None:
+    await source.check()
+    await source.plan(full())
+
+
+async def _write(sink: Any) -> None:
+    await sink.open(SinkContext(task="t", run="r", shard="0"))
+    await sink.write(Batch("", [{"id": 1, "text": LONG}], None, 1))
+    await sink.commit(None, 1)
+    await sink.publish(RunSummary(task="t", run="r", shards=("0",), records=1))
+
+
+def check(found: str, told: str) -> None:
+    """The message is `told`, in which … stands for what varies. It is one line without a secret."""
+    assert re.fullmatch(".*".join(map(re.escape, told.split("…"))), found), found
+    assert SECRET not in found
+
+
+def placed(options: Any, host: str) -> Any:
+    """The options with the address of the server."""
+    if isinstance(options, dict):
+        return {name: placed(value, host) for name, value in options.items()}
+    return options.replace("{host}", host) if isinstance(options, str) else options
+
+
+def each(messages: Mapping[str, str]) -> pytest.MarkDecorator:
+    """Each plugin of each system, with what it says. `{host}` stands for the server."""
+    rows = [
+        pytest.param(system, plugin, told, id=f"{system}-{plugin}".replace(" ", "-"))
+        for system, told in messages.items()
+        for plugin in SYSTEMS[system].plugins
+    ]
+    return pytest.mark.parametrize(("system", "plugin", "told"), rows)
+
+
+async def tell(system: str, plugin: str, host: str, told: str, folder: Path, **more: Any) -> None:
+    """The plugin says `told` if the server is at `host`."""
+    own = SYSTEMS[system]
+    options = placed({**own.options, **own.plugins[plugin], **more}, host)
+    check(await failure(plugin, options, folder), told.replace("{host}", host))
+
+
+@contextlib.asynccontextmanager
+async def served(system: str, request: pytest.FixtureRequest, status: int) -> AsyncIterator[str]:
+    """The address of a real server. One that speaks HTTP answers with `status`."""
+    if system in ("api", "url"):
+        async with serving() as api:
+            api.handler = always(lambda: web.Response(status=status))
+            yield api.url("").partition("//")[2]
+    elif system == "file":
+        yield ""
+    else:
+        name = "bucket" if system == "s3" else system
+        server = request.getfixturevalue(name)
+        yield getattr(server, "url", server).partition("//")[2].rpartition("@")[2]
+
+
+# ---- an unreachable host
+
+SQL = "cannot connect to the server {host}: Connection refused; check the host and the port in the URL, and that …"
+
+
+@each(
+    {
+        "mariadb": SQL,
+        "postgresql": SQL,
+        "mongodb": "no MongoDB server answers at {host}: …; check url and the network",
+        "rabbitmq": "the connection to {host} failed: …; check url and the network",
+        "redis": "the connection to {host} failed: …; check url and the network",
+        "s3": "bucket 'none' at http://{host}: cannot be reached; check the endpoint",
+        "api": "…{host} cannot be reached (Connection refused); check the port, and whether the server runs",
+        "url": "…{host} cannot be reached (Connection refused); check the port, and whether the server runs",
+    }
+)
+async def test_unreachable(
+    system: str, plugin: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("plugins.mongodb.connection.PATIENCE", 100)
+    await tell(system, plugin, "127.0.0.1:9", told, tmp_path)
+
+
+# ---- a wrong password
+
+SQL = "{host}/…: …; check the user in the URL and the secret that `password` names"
+
+
+@each(
+    {
+        "mariadb": SQL,
+        "postgresql": SQL,
+        "mongodb": "{host} refused the login of ann: check the user in url, the password, and authSource, …",
+        "rabbitmq": "{host} refused the login of guest: check the user in url and the password",
+        "redis": "{host} refused the login of ann: check the user in url and the password",
+        "s3": "bucket 'none' at http://{host}: access is refused…; check access_key and secret_key …",
+        "api": "…: 401 Unauthorized…; check the credentials of the task",
+        "url": "…: the server answers 401 Unauthorized; if it wants a token, set the option headers",
+    }
+)
+async def test_wrong_password(
+    system: str, plugin: str, told: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    async with served(system, request, status=401) as host:
+        await tell(system, plugin, host, told, tmp_path)
+
+
+# ---- an expired certificate
+
+EXPIRED = Path(__file__).with_name("expired.pem")
+ENCRYPTED: dict[str, dict[str, Any]] = {
+    "mariadb": {"tls": "verify"},
+    "postgresql": {"tls": "verify"},
+    "mongodb": {"url": "mongodb://{host}/shop?tls=true", "password": None},
+    "rabbitmq": {"url": "amqps://guest@{host}"},
+    "redis": {"url": "rediss://ann@{host}"},
+    "s3": {"s3": {"endpoint": "https://{host}"}},
+    "api": {"url": "https://{host}/none"},
+    "url": {"path": "https://{host}/none"},
+}
+HELLO = (
+    b"\x0a8.0.0\0" + bytes(4) + b"a" * 8 + b"\0\xff\xff\x21\2\0\xff\xff\x15" + bytes(10) + b"a" * 12 + b"\0"
+)
+MYSQL = len(HELLO).to_bytes(4, "little") + HELLO
+BEGIN: dict[str, tuple[bytes | int, ...]] = {"mariadb": (MYSQL, 36), "postgresql": (8, b"S")}
+"""What such a server says before the connection is encrypted, and how many bytes the client."""
+
+
+@each(dict.fromkeys(ENCRYPTED, "…{host}…: the certificate has expired; renew it on the server"))
+async def test_expired_certificate(
+    system: str, plugin: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", str(EXPIRED))  # otherwise it would not be trusted either
+    monkeypatch.setattr("plugins.mongodb.connection.PATIENCE", 3000)  # the handshake must fit in
+    with _expired(BEGIN.get(system, ())) as host:
+        await tell(system, plugin, host, told, tmp_path, **ENCRYPTED[system])
+
+
+@contextlib.contextmanager
+def _expired(begin: Iterable[bytes | int], names: list[str | None] | None = None) -> Iterator[str]:
+    """The address of a server with an expired certificate. `names` gets those that clients ask for."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(EXPIRED)
+    if names is not None:
+        context.sni_callback = lambda _socket, name, _context: names.append(name)
+
+    def serve() -> None:
+        with contextlib.suppress(OSError):  # the listener is closed
+            while True:
+                client, _ = listener.accept()
+                with contextlib.suppress(OSError), client:
+                    client.settimeout(2)
+                    for part in begin:
+                        client.recv(part, socket.MSG_WAITALL) if isinstance(part, int) else client.sendall(
+                            part
+                        )
+                    context.wrap_socket(client, server_side=True).close()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=serve)
+        thread.start()
+        yield f"localhost:{listener.getsockname()[1]}"
+        listener.shutdown(socket.SHUT_RDWR)
+    thread.join()
+
+
+async def test_a_port_of_another_service(tmp_path: Path) -> None:
+    with _expired([b"HTTP/1.1 400 Bad Request\r\n\r\n"]) as host:
+        told = "cannot connect to the server {host}: …; check the host and the port in the URL, and that …"
+        await tell("mariadb", "source sql", host, told, tmp_path)
+
+
+# ---- a name that changes its address
+
+
+class Rebinding(NetworkRules):
+    """Only the check finds addresses for the name. No server has the first and the last."""
+
+    async def check_host(self, host: str, port: int) -> list[str]:
+        return ["127.0.0.2", "127.0.0.1", "127.0.0.3"]
+
+
+@pytest.mark.parametrize("system", ["mariadb", "postgresql", "rabbitmq", "redis"])
+async def test_a_driver_asks_the_checked_address_for_the_name(system: str, tmp_path: Path) -> None:
+    plugin, own = next(iter(SYSTEMS[system].plugins.items()))
+    options, names = SYSTEMS[system].options | own | ENCRYPTED[system], list[str | None]()
+    with _expired(BEGIN.get(system, ()), names) as host:
+        options = placed(options, host.replace("localhost", "db.invalid"))
+        assert "the certificate" in await failure(plugin, options, tmp_path, Rebinding())
+    assert set(names) == {"db.invalid"}
+
+
+@pytest.mark.parametrize("plugin", SYSTEMS["s3"].plugins)
+async def test_a_bucket_without_tls_is_asked_at_the_checked_address(plugin: str, tmp_path: Path) -> None:
+    async with serving() as store:
+        store.handler, host = always(lambda: web.Response(status=403)), f"s3.invalid:{store.server.port}"
+        options = placed(SYSTEMS["s3"].options | SYSTEMS["s3"].plugins[plugin], host)
+        await failure(plugin, options, tmp_path, Rebinding())
+    assert store.asked[0].headers["Host"] == host
+
+
+# ---- a missing table, collection, queue, bucket or file
+
+FREE: dict[str, dict[str, Any]] = {
+    "mariadb": {"url": "mysql://root@{host}/none", "password": None},
+    "postgresql": {"url": "postgresql://postgres@{host}/postgres", "password": None},
+    "mongodb": {"url": "mongodb://{host}/none", "password": None},
+    "rabbitmq": {"password": None},
+    "redis": {"url": "redis://{host}", "password": None},
+    "s3": {"s3": {"endpoint": "http://{host}", "access_key": "me", "secret_key": {"secret": "S3"}}},
+}
+"""With these options the server lets the plugin in."""
+
+
+@pytest.mark.parametrize(
+    ("system", "plugin", "more", "told"),
+    [
+        ("mariadb", "source sql", {"password": None}, "{host}/mysql: has no table 'none'; it has: …"),
+        (
+            "mariadb",
+            "source mysql-changes",
+            {"password": None},
+            "{host}/mysql: has no table 'none'; it has: …",
+        ),
+        (
+            "mariadb",
+            "sink sql",
+            FREE["mariadb"],
+            "{host}/none: Unknown database 'none'; check the database in the URL",
+        ),
+        ("postgresql", "source sql", FREE["postgresql"], "{host}/postgres: has no table 'none'; it has: …"),
+        (
+            "postgresql",
+            "sink sql",
+            FREE["postgresql"] | {"url": "postgresql://postgres@{host}/none"},
+            '{host}/none: database "none" does not exist; check the database in the URL',
+        ),
+        (
+            "mongodb",
+            "source mongodb",
+            FREE["mongodb"],
+            "the database has no collection 'none'; it is empty; check …",
+        ),
+        (
+            "mongodb",
+            "source mongodb-changes",
+            FREE["mongodb"],
+            "the database has no collection 'none'; …; check …",
+        ),
+        (
+            "rabbitmq",
+            "source rabbitmq",
+            FREE["rabbitmq"],
+            "{host}: NOT_FOUND - no queue 'none' …; create it, or …",
+        ),
+        (
+            "rabbitmq",
+            "sink rabbitmq",
+            FREE["rabbitmq"],
+            "{host}: no queue takes …'none'; bind one to the exchange",
+        ),
+        (
+            "rabbitmq",
+            "sink rabbitmq",
+            FREE["rabbitmq"] | {"exchange": "none"},
+            "{host}: NOT_FOUND - no exchange 'none' …; create it, or check its name",
+        ),
+        ("redis", "source redis-stream", FREE["redis"], "{host} has no key 'none'; check its name"),
+        (
+            "s3",
+            "source csv",
+            FREE["s3"],
+            "bucket 'none' at http://{host}: there is no such bucket; check its name and the …",
+        ),
+        (
+            "s3",
+            "sink jsonl",
+            FREE["s3"],
+            "bucket 'none' at http://{host}: there is no such bucket; check its name and the …",
+        ),
+        (
+            "s3",
+            "source csv",
+            FREE["s3"] | {"path": "s3://files/b*.csv"},
+            "path 's3://files/b*.csv': no such file; check the path",
+        ),
+        ("api", "source http", {}, "GET http://{host}/none: 404 Not Found; check the URL; if this means …"),
+        ("api", "sink http", {}, "POST http://{host}/none: 404 Not Found; check the URL"),
+        ("url", "source csv", {}, "http://{host}/none: the server answers 404 Not Found; check the URL"),
+        ("file", "source csv", {}, "path 'none.csv': no such file; check the path"),
+        ("file", "source sql", {}, "none.db: no such file; check the path and the root"),
+    ],
+    ids=lambda value: value if isinstance(value, str) and len(value) < 25 else "",
+)
+async def test_missing(
+    system: str, plugin: str, more: dict[str, Any], told: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    async with served(system, request, status=404) as host:
+        await tell(system, plugin, host, told, tmp_path, **more)
+
+
+# ---- a full disk
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path) -> Iterator[Path]:
+    with mounted(tmp_path / "small", "64k") as folder:
+        yield folder
+
+
+@pytest.mark.root
+@needs_mounts
+@pytest.mark.parametrize("plugin", ["sink csv", "sink jsonl", "sink parquet", "sink sql"])
+async def test_full_disk(plugin: str, small_disk: Path) -> None:
+    """The records are larger than the disk."""
+    await tell("file", plugin, "", "out…; free some space", small_disk)
+
+
+@pytest.fixture
+def small_server(postgres: Base) -> Iterator[Base]:
+    """The table `none` is on a small disk."""
+    with tempfile.TemporaryDirectory() as above, mounted(Path(above) / "small", "128k") as folder:
+        Path(above).chmod(0o755)
+        shutil.chown(folder, "postgres")
+        postgres.run(f"CREATE TABLESPACE small LOCATION '{folder}'")
+        postgres.run("CREATE TABLE none (id int, text text) TABLESPACE small")
+        yield postgres
+        postgres.run("DROP TABLE none")
+        postgres.run("DROP TABLESPACE small")
+
+
+@pytest.mark.root
+@needs_mounts
+async def test_full_disk_of_a_server(small_server: Base, tmp_path: Path) -> None:
+    told = f"…/{small_server.name}: could not extend file …; free some space on the disk of the server"
+    await tell("postgresql", "sink sql", "", told, tmp_path, url=small_server.url, password=None)
+
+
+# ---- a missing package
+
+
+@pytest.mark.parametrize(
+    ("system", "plugin", "package", "extra"),
+    [
+        ("mariadb", "source sql", "asyncmy", "sql"),
+        ("mariadb", "source mysql-changes", "asyncmy", "sql"),
+        ("postgresql", "sink sql", "asyncpg", "sql"),
+        ("rabbitmq", "source rabbitmq", "aiormq", "amqp"),
+        ("rabbitmq", "sink rabbitmq", "aiormq", "amqp"),
+        ("s3", "source csv", "obstore", "s3"),
+        ("s3", "sink jsonl", "obstore", "s3"),
+        ("file", "sink parquet", "pyarrow", "parquet"),
+    ],
+)
+def test_missing_package(
+    system: str, plugin: str, package: str, extra: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The user hears of it at submit."""
+    monkeypatch.setattr("collect_node.plugin.options._installed", lambda module: module != package)
+    role, _, name = plugin.partition(" ")
+    options = placed(SYSTEMS[system].options | SYSTEMS[system].plugins[plugin], "127.0.0.1:9")
+    with pytest.raises(OptionErrors) as caught:
+        decode(PLUGINS.get(KINDS[role], name).Options, options)
+    (problem,) = caught.value.problems
+    assert problem.message == f"needs the package {package}, which is not installed here"
+    assert problem.remedy == f"run pip install 'collect-node[{extra}]' on every node, then restart it"

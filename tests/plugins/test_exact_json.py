@@ -1,0 +1,81 @@
+"""A number that no float holds arrives with all its digits, whatever the sink."""
+
+import sqlite3
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+from bson.decimal128 import Decimal128
+from pymongo import MongoClient
+from redis import Redis
+
+from collect_node.plugin import Batch, Record, RunSummary, SinkContext
+from collect_node.plugin.testing import FolderRoots, plugin_context
+from plugins.messages import read
+from plugins.mongodb.sink import MongoSink
+from plugins.rabbitmq.sink import RabbitSink
+from plugins.redis.sink import RedisSink
+from plugins.sql.sink import SqlSink
+from tests.plugins.databases import Base, base
+from tests.plugins.queues import Queue
+
+__all__ = ["base"]
+
+DIGITS = "0.12345678901234567891"
+RECORDS: list[Record] = [
+    {"id": 1, "price": 0.5},
+    {"id": 2, "price": Decimal(DIGITS), "all": [Decimal(DIGITS)]},
+]
+
+
+async def put(kind: type[Any], folder: Path | None = None, **options: Any) -> None:
+    """Each record is a commit, so the second one meets a column for floats."""
+    sink = kind()
+    roots = None if folder is None else FolderRoots(folder)
+    await sink.initialize(plugin_context(kind.Options(**options), roots=roots))
+    await sink.open(SinkContext(task="t", run="r", shard="0"))
+    for position, record in enumerate(RECORDS, 1):
+        await sink.write(Batch(stream="", records=[record], start=position - 1 or None, end=position))
+        await sink.commit(position - 1 or None, position)
+    await sink.publish(RunSummary(task="t", run="r", shards=("0",), records=2))
+    await sink.shutdown()
+
+
+async def test_sqlite(tmp_path: Path) -> None:
+    await put(SqlSink, tmp_path, path="x.db", table="prices")
+    with sqlite3.connect(tmp_path / "x.db") as db:
+        assert db.execute("SELECT * FROM prices").fetchall() == [(1, 0.5, None), (2, DIGITS, f"[{DIGITS}]")]
+
+
+async def test_databases(base: Base) -> None:
+    await put(SqlSink, url=base.url, table="prices")
+    assert [row["price"] for row in base.table("prices")] == ["0.5", DIGITS]
+
+
+async def test_mongodb(mongodb: str) -> None:
+    await put(MongoSink, url=f"{mongodb}/digits", collection="prices")
+    with MongoClient[dict[str, Any]](mongodb) as client:
+        found = client.digits.prices.find_one({"id": 2}, {"_id": 0})
+    assert found == {"id": 2, "price": Decimal128(DIGITS), "all": [Decimal128(DIGITS)]}
+
+
+async def test_redis(redis: str) -> None:
+    await put(RedisSink, url=f"{redis}/6", hash="price:{id}")
+    await put(RedisSink, url=f"{redis}/6", list="prices")
+    with Redis.from_url(f"{redis}/6", decode_responses=True) as client:
+        assert client.hgetall("price:2") == {"id": "2", "price": DIGITS, "all": f"[{DIGITS}]"}
+        assert client.lindex("prices", 1) == f'{{"id":2,"price":{DIGITS},"all":[{DIGITS}]}}'
+
+
+async def test_rabbitmq(rabbitmq: str) -> None:
+    queue = Queue(rabbitmq)
+    await put(RabbitSink, url=rabbitmq, routing_key=queue.name)
+    assert queue.messages()[1]["price"] == pytest.approx(float(DIGITS))
+
+
+def test_messages() -> None:
+    assert read(f'{{"price": {DIGITS}, "half": 0.5}}'.encode(), "json") == {
+        "price": Decimal(DIGITS),
+        "half": 0.5,
+    }

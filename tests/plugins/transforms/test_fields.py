@@ -1,0 +1,201 @@
+"""The transform `fields`: names, types, masks and conditions, on any records."""
+
+import asyncio
+import hashlib
+import hmac
+from decimal import Decimal
+from typing import Any
+
+import pytest
+
+from collect_node.plugin import Batch, Permanent
+from collect_node.plugin.options import OptionErrors, decode
+from collect_node.plugin.testing import plugin_context
+from plugins.transforms.fields import FieldsOptions, FieldsTransform
+
+RECORD = {"id": "7", "town": "Ulm", "note": "x"}
+
+
+def applied(options: dict[str, Any], *records: dict[str, Any], **batch: Any) -> Batch:
+    """`mask_key` is the value of the secret, as a plugin gets it."""
+    key = options.pop("mask_key", None)
+    checked = decode(FieldsOptions, options | ({"mask_key": {"secret": key}} if key else {}))
+    transform = FieldsTransform()
+    asyncio.run(transform.initialize(plugin_context(checked)))
+    return transform.apply(
+        Batch(**{"stream": "", "records": list(records), "start": None, "end": 1, **batch})
+    )
+
+
+def changed(options: dict[str, Any], record: dict[str, Any]) -> dict[str, Any]:
+    (made,) = applied(options, record).records
+    return made
+
+
+@pytest.mark.parametrize(
+    ("options", "result"),
+    [
+        ({"rename": {"id": "town_id"}}, {"town_id": "7", "town": "Ulm", "note": "x"}),
+        ({"rename": {"id": "town", "town": "id"}}, {"town": "7", "id": "Ulm", "note": "x"}),
+        ({"rename": {"absent": "new"}}, RECORD),
+        ({"drop": ["note", "absent"]}, {"id": "7", "town": "Ulm"}),
+        ({"keep": ["id", "absent"]}, {"id": "7"}),
+        ({"keep": ["id"], "rename": {"id": "key"}, "types": {"id": "integer"}}, {"key": 7}),
+        ({"drop": ["town"], "rename": {"note": "town"}}, {"id": "7", "town": "x"}),
+        (
+            {"set": {"shop": ["a", 1], "note": None}},
+            {"id": "7", "town": "Ulm", "note": None, "shop": ["a", 1]},
+        ),
+    ],
+)
+def test_names(options: dict[str, Any], result: dict[str, Any]) -> None:
+    given = dict(RECORD)
+    assert changed(options, given) == result
+    assert given == RECORD, "a dead letter needs the record as it was"
+
+
+@pytest.mark.parametrize(
+    ("kind", "layout", "value", "result"),
+    [
+        ("integer", None, "12", 12),
+        ("integer", None, 12.0, 12),
+        ("integer", "1.234,5", "1.234", 1234),
+        ("number", None, "0.12345678901234567890", Decimal("0.12345678901234567890")),
+        ("number", None, Decimal("1.5"), Decimal("1.5")),
+        ("number", "1.234,5", "1.234,5", 1234.5),
+        ("boolean", None, "yes", True),
+        ("boolean", None, 0, False),
+        ("date", "%d.%m.%Y", "31.01.2024", "2024-01-31"),
+        ("instant", None, "2024-01-31 10:00+02:00", "2024-01-31T08:00:00Z"),
+        ("instant", "epoch", 1706688000, "2024-01-31T08:00:00Z"),
+        ("json", None, '{"a": [1]}', {"a": [1]}),
+        ("json", None, {"a": 1}, {"a": 1}),
+        ("text", None, 12.5, "12.5"),
+        ("text", None, [1, None], "[1,null]"),
+        ("text", None, "", ""),
+        ("number", None, "", None),
+        ("number", None, "NA", None),
+        ("boolean", None, None, None),
+    ],
+)
+def test_types(kind: str, layout: str | None, value: Any, result: Any) -> None:
+    options = {"types": {"x": kind}, "null": ["NA"], "formats": {"x": layout} if layout else {}}
+    found = changed(options, {"x": value})["x"]
+    assert (found, type(found)) == (result, type(result))
+
+
+def test_a_value_that_does_not_fit_is_rejected_with_its_field() -> None:
+    records: list[dict[str, Any]] = [{"n": "1"}, {"n": "one"}, {"n": 2.5}, {}, {"n": True}]
+    batch = applied({"types": {"n": "integer"}, "rename": {"n": "m"}}, *records)
+    assert batch.records == [{"m": 1}, {}]
+    assert [(one.raw, one.reason) for one in batch.rejected] == [
+        ({"n": "one"}, "n: 'one' is not a whole number"),
+        ({"n": 2.5}, "n: '2.5' is not a whole number"),
+        ({"n": True}, "n: 'true' is not a whole number"),
+    ]
+
+
+def test_a_new_name_that_a_record_has_already_is_no_loss() -> None:
+    batch = applied({"rename": {"a": "b"}}, {"a": 1}, {"a": 1, "b": 2})
+    assert batch.records == [{"b": 1}]
+    (rejected,) = batch.rejected
+    assert rejected.raw == {"a": 1, "b": 2}
+    assert "cannot rename 'a': there is a field 'b' already" in rejected.reason
+
+
+def test_masks() -> None:
+    options = {"mask": {"email": "hash", "card": "last4", "pin": "last4", "name": "redact", "gone": "redact"}}
+    record = {
+        "email": "a@b.c",
+        "card": 4111111111111234,
+        "pin": "12345",
+        "name": {"first": "A"},
+        "gone": None,
+    }
+    assert changed({**options, "mask_key": "k"}, record) == {
+        "email": hmac.new(b"k", b"a@b.c", hashlib.sha256).hexdigest(),
+        "card": "***1234",
+        "pin": "***",
+        "name": "***",
+        "gone": None,
+    }
+
+
+@pytest.mark.parametrize(
+    ("where", "kept"),
+    [
+        ("n > 9", [10, "10", 9.5]),
+        ("n = 10", [10, "10"]),
+        ("n != 10", [9.5, "NA", None, True]),
+        ('n != ""', [10, "10", 9.5, "NA", True]),
+        ('n = ""', [None]),
+        ("n = true", [True]),
+        (["n > 9", "n < 10"], [9.5]),
+        ("inner.n = 1", []),
+    ],
+)
+def test_conditions(where: Any, kept: list[Any]) -> None:
+    records = [{"n": value} for value in (10, "10", 9.5, "NA", None, True)]
+    batch = applied({"where": where}, *records)
+    assert [record["n"] for record in batch.records] == kept
+    assert not batch.rejected
+
+
+def test_objects_become_fields() -> None:
+    record = {"id": 1, "user": {"email": "a@b.c", "home": {"city": "Ulm"}, "tags": [{}]}, "none": {}}
+    options = {"flatten": ".", "mask": {"user.email": "redact"}, "where": "user.home.city = Ulm"}
+    expected = {"id": 1, "user.email": "***", "user.home.city": "Ulm", "user.tags": [{}], "none": {}}
+    assert changed(options, record) == expected
+    assert changed({"flatten": "_", "keep": ["user_home_city"]}, record) == {"user_home_city": "Ulm"}
+    taken = {"a": {"b": 1}, "a.b": 2}
+    assert changed({"flatten": "."}, taken) == taken
+
+
+def test_a_mask_that_misses_an_object_stops_the_run() -> None:
+    options = {"mask": {"user.email": "redact"}}
+    with pytest.raises(Permanent, match=r"'user.email' lies in the object 'user'; add flatten"):
+        applied(options, {"id": 1}, {"user": {"email": "a@b.c"}})
+    assert changed(options, {"user": 1, "user.email": "a@b.c"}) == {"user": 1, "user.email": "***"}
+
+
+def test_only_the_named_stream_is_changed() -> None:
+    assert applied({"drop": ["id"], "stream": "a"}, RECORD, stream="a").records == [
+        {"town": "Ulm", "note": "x"}
+    ]
+    assert applied({"drop": ["id"], "stream": "a"}, RECORD, stream="b").records == [RECORD]
+
+
+def test_sinks_learn_the_types_that_json_does_not_show() -> None:
+    options = {"rename": {"at": "time"}, "types": {"day": "date", "n": "number"}, "mask": {"born": "redact"}}
+    before = {"at": "timestamp", "born": "date", "n": "text", "other": "time"}
+    assert applied(options, fields=before).fields == {"time": "timestamp", "other": "time", "day": "date"}
+
+
+@pytest.mark.parametrize(
+    ("options", "pointer", "words"),
+    [
+        ({"renam": {}}, "/renam", "rename"),
+        ({"types": {"a": "int"}}, "/types/a", "int"),
+        ({"rename": {"a": "c", "b": "c"}}, "/rename", "two fields the name 'c'"),
+        ({"rename": {"a": "c"}, "set": {"c": 1}}, "/rename", "two fields the name 'c'"),
+        ({"rename": {"a": ""}}, "/rename", "no name"),
+        ({"set": {"a": 1}, "types": {"a": "integer"}}, "/types", "a value from set"),
+        ({"rename": {"a": "b"}, "types": {"b": "integer"}}, "/types", "still called 'a' here; write 'a'"),
+        ({"drop": ["a"], "types": {"a": "integer"}}, "/types", "'a' is dropped; remove it from drop"),
+        ({"keep": ["a"], "mask": {"b": "redact"}}, "/mask", "'b' is dropped; add it to keep"),
+        ({"keep": ["a"], "drop": ["b"]}, "/drop", "next to keep"),
+        ({"formats": {"a": "epoch"}}, "/formats", "no type"),
+        ({"types": {"a": "date"}, "formats": {"a": "%Q"}}, "/formats", "not a format"),
+        ({"mask": {"a": "hash"}}, "/mask_key", "hash needs it"),
+        ({"mask": {"a": "redact"}, "mask_key": {"secret": "K"}}, "/mask_key", "without hash"),
+        ({"mask": {"a": "hash"}, "mask_key": "abc"}, "/mask_key", "must name a secret"),
+        ({"where": ["a"]}, "/where", "a comparison"),
+        ({"where": 'a > ""'}, "/where", "empty value"),
+    ],
+)
+def test_mistakes(options: dict[str, Any], pointer: str, words: str) -> None:
+    with pytest.raises(OptionErrors) as refused:
+        decode(FieldsOptions, options)
+    (problem,) = refused.value.problems
+    assert problem.pointer == pointer
+    assert words in f"{problem.message}; {problem.remedy}"
