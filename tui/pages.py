@@ -8,7 +8,7 @@ from collect_node.client.client import Client
 from collect_node.schema.access import Tenant
 from collect_node.schema.alerts import AlertStatus
 from collect_node.schema.cluster import Diagnosis
-from collect_node.schema.tasks import Failures, LogEntry
+from collect_node.schema.tasks import FailureSummary, LogEntry
 
 
 async def _why(client: Client, ref: str) -> list[str]:
@@ -31,7 +31,7 @@ async def _spec(client: Client, ref: str) -> list[str]:
 
 
 async def _failures(client: Client, _: str) -> list[str]:
-    groups = (await client.request("GET", "/v1/failures", Failures)).groups
+    groups = (await client.request("GET", "/v1/failures", FailureSummary)).groups
     return [
         f"{len(group.tasks):>5,}  {group.cause}  [{' '.join(list(group.tasks.values())[:3])}]"
         for group in groups

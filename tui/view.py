@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 
 from collect_node.schema.cluster import Cluster, Node
-from collect_node.schema.tasks import NO_NODE, TASK_STATES, Band, Shard, Task
+from collect_node.schema.tasks import NO_NODE, TASK_STATES, ForecastRange, Shard, Task
 
 Place = Literal["cluster", "nodes", "node", "task"]
 SORTS = ("state", "name", "rate", "progress", "priority")
@@ -325,7 +325,7 @@ def _remark(task: Task) -> str:
 def expected(task: Task) -> dict[str, str]:
     """What earlier runs predict, keyed by label."""
 
-    def band(of: Band, text: Callable[[float], str]) -> str:
+    def band(of: ForecastRange, text: Callable[[float], str]) -> str:
         low, high = text(of.low), text(of.high)
         return low if low == high else f"{text(of.expected)} ({low} to {high})"
 

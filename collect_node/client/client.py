@@ -17,20 +17,20 @@ import msgspec
 from collect_node.client.connection import NDJSON, Connection, Filter, ProblemError, Unreachable
 from collect_node.schema.access import (
     AccessToken,
-    Audit,
     AuditCheck,
+    AuditPage,
     CreatedAccessToken,
     IssuedToken,
     JoinKey,
     JoinToken,
+    Revocation,
     Secret,
     SecretChange,
     SessionCode,
-    Verdict,
 )
-from collect_node.schema.cluster import Cluster, Event, Health, Lock, Node, Told
+from collect_node.schema.cluster import Cluster, Event, Health, Lock, MatchCount, Node
 from collect_node.schema.tasks import (
-    BatchAnswer,
+    BulkSubmitResult,
     Coverage,
     DeadLetterPage,
     ErrorEntry,
@@ -38,9 +38,9 @@ from collect_node.schema.tasks import (
     Shard,
     SubmitPlan,
     Task,
+    TaskExplanation,
     TaskPage,
     VerifyLine,
-    Why,
 )
 
 __all__ = ["Client", "Event", "ProblemError", "Unreachable"]
@@ -74,11 +74,11 @@ class Client(Connection):
 
     async def submit_batch(
         self, body: bytes, *, durability: int | None = None, force: bool = False, key: str | None = None
-    ) -> BatchAnswer:
+    ) -> BulkSubmitResult:
         """Create many tasks in one request. `body`: one JSON task per line, at most 16 MiB."""
         query: Filter = {"durability": durability, "force": force or None}
         return await self.request(
-            "POST", "/v1/tasks/batch", BatchAnswer, body=body, media=NDJSON, query=query, key=key
+            "POST", "/v1/tasks/batch", BulkSubmitResult, body=body, media=NDJSON, query=query, key=key
         )
 
     async def tasks(
@@ -167,8 +167,8 @@ class Client(Connection):
         """Delete all dead letters of the task without delivering them."""
         return await self.request("DELETE", _path(ref, "dead-letters"), Task, query={"tenant": tenant})
 
-    async def why(self, ref: str, *, tenant: str | None = None) -> Why:
-        return await self.request("GET", _path(ref, "why"), Why, query={"tenant": tenant})
+    async def why(self, ref: str, *, tenant: str | None = None) -> TaskExplanation:
+        return await self.request("GET", _path(ref, "why"), TaskExplanation, query={"tenant": tenant})
 
     async def control(
         self,
@@ -219,11 +219,11 @@ class Client(Connection):
             "all": all or None,
         }
         path = f"/v1/tasks:{action}"
-        return (await self.request("POST", path, Told, body=encode(arguments or {}), query=query)).told
+        return (await self.request("POST", path, MatchCount, body=encode(arguments or {}), query=query)).told
 
     async def control_tenant(self, tenant: str, action: str) -> int:
         path = f"/v1/tenants/{quote(tenant, safe='')}/{action}"
-        return (await self.request("POST", path, Told, body=b"{}")).told
+        return (await self.request("POST", path, MatchCount, body=b"{}")).told
 
     async def patch(
         self, ref: str, changes: dict[str, Any], *, tenant: str | None = None, if_match: int | None = None
@@ -315,16 +315,16 @@ class Client(Connection):
     async def rotate_key(self) -> JoinKey:
         return await self.request("POST", "/v1/join-key/rotate", JoinKey, body=b"{}")
 
-    async def revoke_node(self, node: str, *, keep_key: bool = False) -> Verdict:
+    async def revoke_node(self, node: str, *, keep_key: bool = False) -> Revocation:
         """Shut a node out of the mesh. The key of the mesh is rotated too, unless `keep_key`."""
         path = f"/v1/nodes/{quote(node, safe='')}/revoke"
-        return await self.request("POST", path, Verdict, body=encode({"keep_key": keep_key}))
+        return await self.request("POST", path, Revocation, body=encode({"keep_key": keep_key}))
 
-    async def readmit_node(self, node: str) -> Verdict:
-        return await self.request("POST", f"/v1/nodes/{quote(node, safe='')}/readmit", Verdict, body=b"{}")
+    async def readmit_node(self, node: str) -> Revocation:
+        return await self.request("POST", f"/v1/nodes/{quote(node, safe='')}/readmit", Revocation, body=b"{}")
 
-    async def revoked_nodes(self) -> list[Verdict]:
-        return await self.request("GET", "/v1/revocations", list[Verdict])
+    async def revoked_nodes(self) -> list[Revocation]:
+        return await self.request("GET", "/v1/revocations", list[Revocation])
 
     async def secrets(self) -> list[Secret]:
         """The secrets of all live nodes, without their values."""
@@ -366,7 +366,7 @@ class Client(Connection):
         until: str | None = None,
         tenant: str | None = None,
         limit: int | None = None,
-    ) -> Audit:
+    ) -> AuditPage:
         """Who did what through the API: the newest entries that match."""
         query: Filter = {
             "who": who,
@@ -378,7 +378,7 @@ class Client(Connection):
             "tenant": tenant,
             "limit": limit,
         }
-        return await self.request("GET", "/v1/audit", Audit, query=query)
+        return await self.request("GET", "/v1/audit", AuditPage, query=query)
 
     async def check_audit(self) -> list[AuditCheck]:
         """Whether the audit log of each node is intact."""

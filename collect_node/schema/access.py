@@ -58,7 +58,7 @@ class JoinKey(msgspec.Struct, kw_only=True):
     generation: int
 
 
-class Verdict(msgspec.Struct, kw_only=True):
+class Revocation(msgspec.Struct, kw_only=True):
     """Whether a node is shut out of the mesh. `generation`: generation of the mesh's key."""
 
     node: str
@@ -67,7 +67,7 @@ class Verdict(msgspec.Struct, kw_only=True):
     generation: int
 
 
-Most = Annotated[int, Meta(ge=0, le=1 << 60)]
+QuotaCount = Annotated[int, Meta(ge=0, le=1 << 60)]
 
 
 class TenantPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -80,10 +80,10 @@ class TenantPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """
 
     weight: Annotated[float, Meta(ge=0.01, le=1000)] = 1.0
-    tasks: Most | None = None
-    running: Most | None = None
+    tasks: QuotaCount | None = None
+    running: QuotaCount | None = None
     submit_rate: PerSecond | None = None
-    records_per_day: Most | None = None
+    records_per_day: QuotaCount | None = None
     bytes_per_day: Volume | None = None
     storage: Volume | None = None
     roots: tuple[str, ...] = ()
@@ -148,7 +148,7 @@ class AuditEntry(msgspec.Struct, kw_only=True, omit_defaults=True):
     changes: dict[str, tuple[Any, Any]] = {}
 
 
-class Audit(msgspec.Struct, kw_only=True):
+class AuditPage(msgspec.Struct, kw_only=True):
     """Entries, the oldest first. `missing`: name of a node that did not answer -> why."""
 
     entries: list[AuditEntry]

@@ -9,7 +9,7 @@ from msgspec import Meta
 from collect_node.schema.spec import Name
 
 Severity = Literal["warning", "critical"]
-Text = Annotated[str, Meta(min_length=1, max_length=300)]
+ShortText = Annotated[str, Meta(min_length=1, max_length=300)]
 Lifetime = Annotated[float, Meta(ge=1, le=90 * 86_400, description='Seconds, or text such as "2h".')]
 
 
@@ -50,7 +50,7 @@ class Alert(AlertGroup, frozen=True, kw_only=True):
     ends_at: datetime | None = None
 
 
-class Delivery(msgspec.Struct, frozen=True, kw_only=True):
+class AlertDelivery(msgspec.Struct, frozen=True, kw_only=True):
     """The last message about an alert to one receiver.
 
     `since`, `state`, `count`: the alert's values at that time. `failures`: failed attempts in a row. `uncertain`: no
@@ -73,13 +73,13 @@ class AlertStatus(Alert, frozen=True, kw_only=True):
     summary: str
     silenced: bool = False
     acknowledged_by: str | None = None
-    deliveries: dict[str, Delivery] = {}
+    deliveries: dict[str, AlertDelivery] = {}
 
 
 class NewAlert(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """`expires`: when it resolves automatically."""
 
-    text: Text
+    text: ShortText
     severity: Severity = "warning"
     tenant: Name | None = None
     expires: Lifetime = 3600.0
@@ -89,11 +89,11 @@ class NewSilence(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Suppresses the alerts that match all given keys. `alert`: an id. `tasks`: a name, or a pattern with *."""
 
     expires: Lifetime = 7200.0
-    alert: Text | None = None
-    rule: Text | None = None
+    alert: ShortText | None = None
+    rule: ShortText | None = None
     tenant: Name | None = None
-    tasks: Text | None = None
-    reason: Text | None = None
+    tasks: ShortText | None = None
+    reason: ShortText | None = None
 
 
 class Silence(msgspec.Struct, frozen=True, kw_only=True):

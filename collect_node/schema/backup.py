@@ -11,7 +11,7 @@ MAX_HISTORIES = 50
 """In one request."""
 
 
-class Drill(msgspec.Struct, kw_only=True):
+class DrillResult(msgspec.Struct, kw_only=True):
     """The result of a drill: a node read one slot back from the backup and compared `facts` facts with its own."""
 
     at: str
@@ -28,7 +28,7 @@ class BackupStatus(msgspec.Struct, kw_only=True):
     lag_s: float | None = None
     last: str | None = None
     error: str | None = None
-    drill: Drill | None = None
+    drill: DrillResult | None = None
 
 
 class TaskHistory(msgspec.Struct, forbid_unknown_fields=True):
@@ -38,11 +38,11 @@ class TaskHistory(msgspec.Struct, forbid_unknown_fields=True):
     facts: str
 
     @classmethod
-    def of(cls, task: str, packed: bytes) -> Self:
+    def from_bytes(cls, task: str, packed: bytes) -> Self:
         return cls(task, base64.b64encode(packed).decode())
 
 
-class Import(msgspec.Struct, forbid_unknown_fields=True):
+class ImportRequest(msgspec.Struct, forbid_unknown_fields=True):
     """`plan`: change nothing. `check`: refuse a task as a submit would. `resume`: do not pause the tasks."""
 
     histories: Annotated[list[TaskHistory], msgspec.Meta(max_length=MAX_HISTORIES)]
@@ -51,7 +51,7 @@ class Import(msgspec.Struct, forbid_unknown_fields=True):
     resume: bool = False
 
 
-class Imported(msgspec.Struct):
+class ImportResult(msgspec.Struct):
     """`exists`: the mesh has the task with all of this history. `differs`: it has another task of this name."""
 
     task: str
@@ -59,7 +59,7 @@ class Imported(msgspec.Struct):
     reason: str | None = None
 
 
-class SharedRecords(msgspec.Struct, forbid_unknown_fields=True):
+class SettingsBackup(msgspec.Struct, forbid_unknown_fields=True):
     """What all nodes of a mesh share, such as settings and access tokens: kind -> its records, opaque."""
 
     records: dict[str, str] = {}

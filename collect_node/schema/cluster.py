@@ -23,7 +23,7 @@ class Lock(msgspec.Struct, kw_only=True):
     expires_in: float = 0.0
 
 
-class Drain(msgspec.Struct, kw_only=True):
+class DrainProgress(msgspec.Struct, kw_only=True):
     """How far a node has been emptied.
 
     `total`: slots that it holds a copy of. `slots`: slots that it still has to hand over. `copies`: copies
@@ -67,7 +67,7 @@ class Node(msgspec.Struct, kw_only=True):
     paused: bool = False
     reason: str | None = None
     draining: bool = False
-    drain: Drain | None = None
+    drain: DrainProgress | None = None
     roles: list[str] = []
 
 
@@ -108,7 +108,7 @@ class Diagnosis(msgspec.Struct, kw_only=True):
     remedy: str = ""
 
 
-MOST_BEHIND = 10
+MAX_LAGGING_TASKS = 10
 
 
 class TaskLag(msgspec.Struct, kw_only=True, order=True):
@@ -158,7 +158,7 @@ class Health(msgspec.Struct, kw_only=True, omit_defaults=True):
     reasons: list[str] = []
 
 
-class Told(msgspec.Struct, kw_only=True):
+class MatchCount(msgspec.Struct, kw_only=True):
     """How many tasks a request for all matching tasks applied to."""
 
     told: int

@@ -40,7 +40,7 @@ Step = Annotated[
     str | int | float,
     Meta(title="step", description='A duration, "day", "week", "month", "quarter", "year", or a number.'),
 ]
-MOST_SINKS = 64
+MAX_SINKS = 64
 PluginTable = dict[str, Any]
 """The key `plugin`, for sinks also `key` and `mode`, and the plugin's own options. A secret stays `{secret = NAME}`."""
 SinkTables = Annotated[
@@ -49,7 +49,7 @@ SinkTables = Annotated[
         "Where the records go: `plugin`, its options, and for some plugins `key` and `mode`. One table, or a "
         "list of tables. Required, unless there are `sinks`.",
         [{"plugin": "jsonl", "path": "out/sales"}],
-        max_length=MOST_SINKS,
+        max_length=MAX_SINKS,
         extra_json_schema={"type": ["object", "array"]},
     ),
 ]
@@ -151,7 +151,7 @@ class PlacementSpec(
     ] = {}
 
 
-class Errors(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+class ErrorPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """What happens to a record that cannot be read or written."""
 
     dead_letters: Annotated[
@@ -162,7 +162,7 @@ class Errors(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     ] = 10_000
 
 
-class Expect(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """What you expect of each run."""
 
     records: Annotated[
@@ -271,8 +271,8 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     limits: Limits = Limits()
     retry: Retry = Retry()
     placement: PlacementSpec = PlacementSpec()
-    errors: Errors = Errors()
-    expect: Expect = Expect()
+    errors: ErrorPolicy = ErrorPolicy()
+    expect: Expectations = Expectations()
 
 
 class NewTask(TaskSpec, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -290,6 +290,6 @@ class TaskFile(NewTask, kw_only=True, forbid_unknown_fields=True, omit_defaults=
         about(
             "Instead of `sink`: a table for each of several sinks. Each gets all records, at its own pace.",
             {"archive": {"plugin": "jsonl", "path": "out/archive"}},
-            max_length=MOST_SINKS,
+            max_length=MAX_SINKS,
         ),
     ] = {}

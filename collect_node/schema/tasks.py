@@ -15,7 +15,7 @@ QUARANTINED = "quarantined"
 SHARD_STATES = ("pending", "leased", "running", "succeeded", "failed", "cancelled")
 
 
-class Records(msgspec.Struct):
+class RecordCounts(msgspec.Struct):
     """Numbers of records. `skipped`: dropped by a transform. `dead`: rejected, kept as dead letters. `dropped`: left
     out by the source, by reason.
     """
@@ -34,7 +34,7 @@ class Anomaly(msgspec.Struct, frozen=True):
     text: str
 
 
-class Band(msgspec.Struct, frozen=True):
+class ForecastRange(msgspec.Struct, frozen=True):
     """A prediction. Four out of five values fall between `low` and `high`."""
 
     low: float
@@ -49,9 +49,9 @@ class Forecast(msgspec.Struct, kw_only=True):
     `learning`: there are too few runs to find anomalies.
     """
 
-    records: Band
-    seconds: Band
-    ends_in: Band | None
+    records: ForecastRange
+    seconds: ForecastRange
+    ends_in: ForecastRange | None
     learning: bool
 
 
@@ -67,7 +67,7 @@ class Run(msgspec.Struct, kw_only=True):
     started_at: str | None = None
     finished_at: str | None = None
     shards: dict[str, int] = {}
-    records: Records = msgspec.field(default_factory=Records)
+    records: RecordCounts = msgspec.field(default_factory=RecordCounts)
     bytes: int = 0
     progress: float | None = None
     rate: float | None = None
@@ -77,11 +77,11 @@ class Run(msgspec.Struct, kw_only=True):
     anomalies: list[Anomaly] = []
 
 
-class Pruned(msgspec.Struct):
+class PrunedRuns(msgspec.Struct):
     """The runs that are no longer listed. `runs`: how many ended in which state. The sums cover the good runs."""
 
     runs: dict[str, int]
-    records: Records
+    records: RecordCounts
     bytes: int
 
 
@@ -113,7 +113,7 @@ class Task(msgspec.Struct, kw_only=True):
     forecast: Forecast | None = None
     lag_s: float | None = None
     late_s: float | None = None
-    pruned: Pruned | None = None
+    pruned: PrunedRuns | None = None
     last_run: str | None = None
     last_error: str | None = None
     dead_letters: int = 0
@@ -166,12 +166,12 @@ class Shard(msgspec.Struct, kw_only=True):
     from_: Any = msgspec.field(name="from")
     to: Any
     position: Any
-    records: Records
+    records: RecordCounts
     error: str | None
     seconds: dict[str, float] = {}
 
 
-class Page(msgspec.Struct, kw_only=True):
+class ResultPage(msgspec.Struct, kw_only=True):
     """One page of a list. `next`: the cursor of the next page, or null. `partial`: no node answered for the
     slots in `missing`. `unsorted`: too many match, so only the first 2000 of each node were sorted.
     """
@@ -214,7 +214,7 @@ class RejectedLine(msgspec.Struct, kw_only=True):
     problem: Problem
 
 
-class BatchAnswer(msgspec.Struct, kw_only=True):
+class BulkSubmitResult(msgspec.Struct, kw_only=True):
     """The result of a bulk submit. `ids`: in the order of the lines, null for refused ones. `durability`:
     disks that hold the tasks.
     """
@@ -256,7 +256,7 @@ class FailureGroup(msgspec.Struct, kw_only=True):
     tasks: dict[str, str]
 
 
-class Failures(msgspec.Struct, kw_only=True):
+class FailureSummary(msgspec.Struct, kw_only=True):
     """The causes of failures, the most common first. `more`: there were too many tasks to check them all."""
 
     groups: list[FailureGroup]
@@ -297,7 +297,7 @@ class Coverage(msgspec.Struct, kw_only=True):
     cursor: Any = None
 
 
-class Why(msgspec.Struct, kw_only=True):
+class TaskExplanation(msgspec.Struct, kw_only=True):
     """Why a task does or does not progress. `reasons`: the most important first. `nodes`: the nodes that
     cannot run it, and why. `errors`: one line for each cause.
     """
@@ -353,19 +353,19 @@ class VerifyLine(msgspec.Struct, kw_only=True, omit_defaults=True):
     summary: VerifySummary | None = None
 
 
-class TaskPage(Page, kw_only=True):
+class TaskPage(ResultPage, kw_only=True):
     """A page of tasks."""
 
     items: list[Task]
 
 
-class DeadLetterPage(Page, kw_only=True):
+class DeadLetterPage(ResultPage, kw_only=True):
     """A page of dead letters."""
 
     items: list[DeadLetterItem]
 
 
-class Deletion(msgspec.Struct, kw_only=True):
+class DeletionReport(msgspec.Struct, kw_only=True):
     """What retention or an erasure has deleted from one task, or from the `tasks` of one bulk submit.
 
     Without a task: `audit` entries of the tenant. `plan`: it was only counted.

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import Parameter
 
-from collect_node.schema.access import Audit, AuditEntry
+from collect_node.schema.access import AuditEntry, AuditPage
 from node.cli.failures import FAILED, OK, PARTLY
 from node.cli.output import emit
 from node.cli.plan import change_lines
@@ -61,7 +61,7 @@ def audit(
     return PARTLY if found.missing else OK
 
 
-async def _read(client: "Client", filters: dict[str, Any], limit: int) -> Audit:
+async def _read(client: "Client", filters: dict[str, Any], limit: int) -> AuditPage:
     """Page back in time. A page may end within a millisecond, so the next page replaces the entries of that instant."""
     found = page = await client.audit(**filters, limit=min(limit, PAGE))
     while (
@@ -70,7 +70,7 @@ async def _read(client: "Client", filters: dict[str, Any], limit: int) -> Audit:
         until = page.entries[0].at
         page = await client.audit(**filters, until=until, limit=PAGE)
         later = [entry for entry in found.entries if entry.at > until]
-        found = Audit(entries=[*page.entries, *later][-limit:], missing=found.missing | page.missing)
+        found = AuditPage(entries=[*page.entries, *later][-limit:], missing=found.missing | page.missing)
     return found
 
 

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from collect_node.schema.backup import BackupStatus, Drill
+from collect_node.schema.backup import BackupStatus, DrillResult
 from node.cli.failures import FAILED, OK, USAGE, Failure
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Output, call
@@ -69,7 +69,7 @@ def _ask(method: str, path: str, output: Output, endpoint: Endpoint) -> int:
     return FAILED if any(one.error or (one.drill and one.drill.problems) for one in found) else OK
 
 
-def _said(drill: Drill | None) -> str:
+def _said(drill: DrillResult | None) -> str:
     if drill is None:
         return "not proven yet"
     if drill.problems:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Protocol
 
 from cyclopts import Parameter
 
-from collect_node.schema.cluster import Drain, Node
+from collect_node.schema.cluster import DrainProgress, Node
 from node.cli.failures import OK, USAGE, Failure, clean
 from node.cli.session import DEFAULT, Endpoint, Flag, call
 from node.cli.watch import PATIENCE, POLL, QUIET
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 class Display(Protocol):
     """Shows the progress of a drain."""
 
-    def update(self, name: str, drain: Drain) -> None: ...
+    def update(self, name: str, drain: DrainProgress) -> None: ...
     def close(self) -> None: ...
 
 
@@ -105,7 +105,7 @@ async def _follow(client: "Client", node: Node, display: Display) -> Node:
     return node
 
 
-def share(drain: Drain) -> float:
+def share(drain: DrainProgress) -> float:
     """The share that is done, 0 to 1. Copies and slots count equally; 1 only when the node can be stopped."""
     if not drain.total:
         return 1.0 if drain.done else 0.0
@@ -113,7 +113,7 @@ def share(drain: Drain) -> float:
     return min(1.0 if drain.done else 0.99, max(0.0, 1.0 - left))
 
 
-def line(drain: Drain) -> str:
+def line(drain: DrainProgress) -> str:
     """What is still to be done."""
     parts = [
         f"{drain.slots:,} slots to hand over",
@@ -134,7 +134,7 @@ class Lines:
     def __init__(self) -> None:
         self.printed, self.at = "", 0.0
 
-    def update(self, name: str, drain: Drain) -> None:
+    def update(self, name: str, drain: DrainProgress) -> None:
         text = f"{name}  {share(drain):.0%}  {line(drain)}"
         if text != self.printed or monotonic() - self.at >= QUIET:
             self.printed, self.at = text, monotonic()
@@ -162,7 +162,7 @@ class Bar:
         self.row = self.progress.add_task("", total=1.0, figures="")
         self.progress.start()
 
-    def update(self, name: str, drain: Drain) -> None:
+    def update(self, name: str, drain: DrainProgress) -> None:
         self.progress.update(self.row, description=name, completed=share(drain), figures=line(drain))
         self.progress.refresh()
 

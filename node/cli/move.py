@@ -3,7 +3,7 @@
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from collect_node.schema.backup import Import, TaskHistory
+from collect_node.schema.backup import ImportRequest, TaskHistory
 from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.failures import FAILED, OK, USAGE, Failure, clean
 from node.cli.output import emit
@@ -72,7 +72,9 @@ async def _stop(client: "Client", task: Task) -> bool:
 
 def _copy(task: Task, source: Endpoint, target: Endpoint, *, plan: bool) -> None:
     history = call(source, lambda client: client.request("GET", f"/v1/tasks/{task.id}/history", TaskHistory))
-    (answer,) = call(target, lambda client: import_tasks(client, Import([history], plan=plan, check=True)))
+    (answer,) = call(
+        target, lambda client: import_tasks(client, ImportRequest([history], plan=plan, check=True))
+    )
     if answer.result in ("differs", "refused"):
         reason = (
             answer.reason or "it has or had another task of this name; `collect compare` shows what differs"

@@ -14,9 +14,9 @@ import msgspec
 from collect_node.schema.backup import (
     MAX_HISTORIES,
     MAX_HISTORY,
-    Import,
-    Imported,
-    SharedRecords,
+    ImportRequest,
+    ImportResult,
+    SettingsBackup,
     TaskHistory,
 )
 from node.cli.failures import OK, PARTLY, USAGE, Failure, clean
@@ -214,29 +214,31 @@ def _chosen(
             history.count(),
             len(unfinished),
             secrets,
-            TaskHistory.of(str(history.id), data),
+            TaskHistory.from_bytes(str(history.id), data),
             bool(behind),
         )
 
 
 async def _send(
     client: "Client", found: Sequence[Found], *, plan: bool = False, resume: bool = False
-) -> list[Imported]:
+) -> list[ImportResult]:
     from state.portions import in_portions
 
     answers, room = [], 256 << 10
     for some in in_portions(found, lambda one: len(one.history.facts) + 2 * room // MAX_HISTORIES, room):
-        answers += await import_tasks(client, Import([one.history for one in some], plan=plan, resume=resume))
+        answers += await import_tasks(
+            client, ImportRequest([one.history for one in some], plan=plan, resume=resume)
+        )
     return answers
 
 
-async def import_tasks(client: "Client", request: Import) -> list[Imported]:
-    return await client.request("POST", "/v1/imports", list[Imported], body=msgspec.json.encode(request))
+async def import_tasks(client: "Client", request: ImportRequest) -> list[ImportResult]:
+    return await client.request("POST", "/v1/imports", list[ImportResult], body=msgspec.json.encode(request))
 
 
 def _restore_settings(replay: "Replay", endpoint: Endpoint) -> None:
     for kind, (_, records) in replay.shared.items():
-        body = msgspec.json.encode(SharedRecords({kind: base64.b64encode(records).decode()}))
+        body = msgspec.json.encode(SettingsBackup({kind: base64.b64encode(records).decode()}))
         for changed in _post(endpoint, body):
             print(f"{changed} restored")
 
@@ -248,7 +250,7 @@ def _post(endpoint: Endpoint, body: bytes) -> list[str]:
 def _tell(
     replay: "Replay",
     found: list[Found],
-    planned: list[Imported],
+    planned: list[ImportResult],
     endpoint: Endpoint,
     *,
     resume: bool,
@@ -277,14 +279,14 @@ def _tell(
     print(facts({clean(node): f"read until {end}" for node, end in ends.items()} | lines), flush=True)
 
 
-def _counts(found: list[Found], answers: list[Imported]) -> Counter[str]:
+def _counts(found: list[Found], answers: list[ImportResult]) -> Counter[str]:
     counts = Counter[str]()
     for one, answer in zip(found, answers, strict=True):
         counts[answer.result] += one.tasks
     return counts
 
 
-def _refusals(found: list[Found], answers: list[Imported]) -> list[str]:
+def _refusals(found: list[Found], answers: list[ImportResult]) -> list[str]:
     pairs = zip(found, answers, strict=True)
     return [
         f"task {one.label}: {answer.reason or DIFFERS}"

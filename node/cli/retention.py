@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.schema.tasks import Deletion
+from collect_node.schema.tasks import DeletionReport
 from node.cli.failures import OK, PARTLY, USAGE, Failure
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call, confirm
@@ -78,7 +78,7 @@ def _sweep(path: str, body: dict[str, Any], tenant: str | None, output: Output, 
     data, query = msgspec.json.encode(body), {"tenant": tenant}
     found = call(
         endpoint,
-        lambda client: client.request("POST", path, list[Deletion], body=data, query=query),
+        lambda client: client.request("POST", path, list[DeletionReport], body=data, query=query),
         timeout=LONGEST,
     )
     if body["task"] and not found:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 import msgspec
 from cyclopts import Parameter
 
-from collect_node.schema.tasks import NO_NODE, QUARANTINED, Band, Run, Task, TaskPage
+from collect_node.schema.tasks import NO_NODE, QUARANTINED, ForecastRange, Run, Task, TaskPage
 from node.cli.failures import OK, USAGE, Failure, clean
 from node.cli.output import colourful, emit, facts, table
 from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, Ref, Tenant, call, confirm
@@ -340,7 +340,7 @@ def _outlook(task: Task) -> dict[str, str | None]:
     }
 
 
-def _band(band: Band, text: Callable[[float], str]) -> str:
+def _band(band: ForecastRange, text: Callable[[float], str]) -> str:
     return f"{text(band.expected)} ({text(band.low)} to {text(band.high)})"
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
-from collect_node.schema.tasks import BatchAnswer, Task
+from collect_node.schema.tasks import BulkSubmitResult, Task
 from node.cli.change import known, tasks_of
 from node.cli.control import Yes
 from node.cli.failures import OK, PARTLY, USAGE, Failure, clean, refusal
@@ -132,8 +132,8 @@ async def _submit(
 def _bulk(path: Path, durability: int | None, output: Output, endpoint: Endpoint, *, force: bool) -> int:
     """Submit the lines in large requests. Refused lines are reported with their number."""
 
-    async def work(client: "Client") -> BatchAnswer:
-        whole = BatchAnswer(accepted=0, ids=[], rejected=[], durability=2)
+    async def work(client: "Client") -> BulkSubmitResult:
+        whole = BulkSubmitResult(accepted=0, ids=[], rejected=[], durability=2)
         for first, lines in _chunks(path):
             answer = await client.submit_batch(b"\n".join([*lines, b""]), durability=durability, force=force)
             for line in answer.rejected:

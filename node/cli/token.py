@@ -6,7 +6,7 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from collect_node.client import tokens
-from collect_node.schema.access import JoinToken, Verdict
+from collect_node.schema.access import JoinToken, Revocation
 from node.cli.contexts import target
 from node.cli.failures import FAILED, OK, Failure
 from node.cli.output import emit
@@ -155,7 +155,7 @@ def _row(token: JoinToken) -> dict[str, Any]:
     }
 
 
-def _verdict(verdict: Verdict) -> dict[str, Any]:
+def _verdict(verdict: Revocation) -> dict[str, Any]:
     return {
         "id": verdict.node,
         "name": verdict.name,

@@ -12,13 +12,13 @@ import msgspec
 from collect_node.plugin import ordering
 from collect_node.schema.tasks import (
     QUARANTINED,
-    Band,
     Coverage,
     DeadLetterItem,
     ErrorEntry,
     Forecast,
-    Pruned,
-    Records,
+    ForecastRange,
+    PrunedRuns,
+    RecordCounts,
     Run,
     Shard,
     Task,
@@ -45,12 +45,12 @@ FAILING = "failing"
 """How a scheduled task is counted after a failed run. Users see it among the failed tasks, but it has not ended."""
 
 
-def records_of(totals: Totals) -> Records:
+def records_of(totals: Totals) -> RecordCounts:
     dropped = {
         f"{reason} ({example})" if example else reason: count
         for reason, (count, example, _) in totals.drops.items()
     }
-    return Records(totals.read, totals.written, totals.skipped, totals.dead, dropped)
+    return RecordCounts(totals.read, totals.written, totals.skipped, totals.dead, dropped)
 
 
 class TaskReader:
@@ -192,7 +192,7 @@ class TaskReader:
             started_at=created,
             finished_at=at,
             shards={group.state: 1},
-            records=Records(group.read, group.written, group.skipped),
+            records=RecordCounts(group.read, group.written, group.skipped),
             bytes=group.bytes,
             progress=1.0,
         )
@@ -274,7 +274,7 @@ class TaskReader:
             )
         elif planned:
             ends = [(next_ms - self.wall_ms) / 1000 + whole for whole in durations]
-        ends_in = Band(*(round(end, 1) for end in ends)) if any(ends) else None
+        ends_in = ForecastRange(*(round(end, 1) for end in ends)) if any(ends) else None
         return Forecast(records=records, seconds=seconds, ends_in=ends_in, learning=past.learning)
 
     # ---- the shapes
@@ -316,9 +316,11 @@ class TaskReader:
             warnings=[self._rival_warning(ms, origin) for ms, origin in self.entry.lost],
         )
 
-    def _pruned(self) -> Pruned | None:
+    def _pruned(self) -> PrunedRuns | None:
         summary = merge.fullest(self.facts)
-        return Pruned(summary.states, records_of(summary.totals), summary.totals.bytes) if summary else None
+        return (
+            PrunedRuns(summary.states, records_of(summary.totals), summary.totals.bytes) if summary else None
+        )
 
     def _rival_warning(self, ms: int, origin: str) -> str:
         node, what = self.core.ownership.members.get(NodeId(origin)), self.entry.name and "name"

@@ -6,7 +6,15 @@ from typing import Any, NamedTuple
 import msgspec
 
 from collect_node.plugin import ordering
-from collect_node.schema.spec import Errors, Expect, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
+from collect_node.schema.spec import (
+    ErrorPolicy,
+    Expectations,
+    Limits,
+    PlacementSpec,
+    PluginTable,
+    Retry,
+    TaskSpec,
+)
 from state.coverage import Interval, gaps
 from state.facts import Fact, Part, Wish
 from state.merge import Desired
@@ -26,8 +34,8 @@ class Brief(msgspec.Struct):
     limits: Limits | None = None
     mode: str = "full"
     placement: dict[str, Any] | None = None
-    expect: Expect = Expect()
-    errors: Errors = Errors()
+    expect: Expectations = Expectations()
+    errors: ErrorPolicy = ErrorPolicy()
     transform: tuple[dict[str, Any], ...] = ()
 
 
@@ -82,8 +90,8 @@ def bulk_kind(specs: list[bytes]) -> Kind | None:
         spec.schedule is None
         and spec.mode == "full"
         and spec.placement == PlacementSpec()
-        and spec.expect == Expect()
-        and spec.errors.max == Errors().max
+        and spec.expect == Expectations()
+        and spec.errors.max == ErrorPolicy().max
         and b'"secret"' not in text
         and b'"program"' not in text
         and b'"on_partition"' not in text  # the default is left out of the spec

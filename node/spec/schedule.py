@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 from collect_node.schema.spec import TaskSpec
-from collect_node.schema.tasks import Band
+from collect_node.schema.tasks import ForecastRange
 from node.spec.units import duration
 
 SCHEDULE_FORM = 'five-field cron such as "*/5 * * * *", or "every 5m"'
@@ -87,7 +87,7 @@ def next_instant(schedule: str, timezone: str, after: datetime) -> datetime:
     return following
 
 
-def start_delay(spec: TaskSpec, task: object, seconds: Band | None = None) -> int:
+def start_delay(spec: TaskSpec, task: object, seconds: ForecastRange | None = None) -> int:
     """The task's delay within `spread`, in seconds. It is derived from the task's name, or else its id.
 
     A deadline narrows the spread, so that a run of the predicted `seconds` ends in time.

@@ -6,7 +6,7 @@ each reads the source separately. A task with a list of sinks reads it once, but
 
 from typing import Any
 
-from collect_node.schema.spec import MOST_SINKS
+from collect_node.schema.spec import MAX_SINKS
 from node.spec.problems import Problems, escape
 
 
@@ -20,9 +20,9 @@ def split_sinks(table: Any) -> dict[str, Any]:
         problems.add("/name", "a task with 'sinks' needs a name", value=name, remedy='add name = "..."')
     if "sink" in table:
         problems.add("/sink", "a task has either 'sink' or 'sinks'", remedy="remove one of them")
-    if not isinstance(sinks, dict) or not 1 <= len(sinks) <= MOST_SINKS:
+    if not isinstance(sinks, dict) or not 1 <= len(sinks) <= MAX_SINKS:
         problems.add(
-            "/sinks", f"must hold 1 to {MOST_SINKS} tables", remedy="add [sinks.NAME] with its plugin"
+            "/sinks", f"must hold 1 to {MAX_SINKS} tables", remedy="add [sinks.NAME] with its plugin"
         )
     problems.raise_any()
     common = {key: value for key, value in table.items() if key != "sinks"}

@@ -13,7 +13,7 @@ from unittest import mock
 import msgspec
 
 from collect_node.plugin import ShardPlan
-from collect_node.schema.spec import Expect
+from collect_node.schema.spec import Expectations
 from node.core.protocol.jobs import Job, JobKey
 from node.spec.effective import decode_spec
 from node.spec.schedule import start_delay
@@ -88,7 +88,7 @@ def starts(name: str, spread: int) -> None:
 def by_name_alone() -> contextlib.AbstractContextManager[object]:
     return mock.patch(
         "node.core.scheduling.task.start_delay",
-        lambda task, *_: start_delay(msgspec.structs.replace(task, expect=Expect()), None),
+        lambda task, *_: start_delay(msgspec.structs.replace(task, expect=Expectations()), None),
     )
 
 

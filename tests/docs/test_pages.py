@@ -218,7 +218,9 @@ def _anchors(page: Path) -> set[str]:
 
 def test_the_messages_that_are_explained_exist() -> None:
     """Each message of docs/troubleshooting.md is a part of a text in the code; … stands for what varies."""
-    modules = [path for package in ("collect_node", "node", "plugins") for path in (ROOT / package).rglob("*.py")]
+    modules = [
+        path for package in ("collect_node", "node", "plugins") for path in (ROOT / package).rglob("*.py")
+    ]
     nodes = (node for path in modules for node in ast.walk(ast.parse(path.read_text())))
     texts = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant))
     page = (ROOT / "docs" / "troubleshooting.md").read_text()

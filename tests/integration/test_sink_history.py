@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from collect_node.client.client import Client
-from collect_node.schema.backup import Import, TaskHistory
+from collect_node.schema.backup import ImportRequest, TaskHistory
 from collect_node.schema.tasks import Task
 from node.cli.app import run as collect
 from node.cli.failures import OK
@@ -91,7 +91,9 @@ class Copy:
         self.node = node
         await asyncio.sleep(1)  # the ids of runs sort by their second, and no real restore is faster
         async with self.client() as client:
-            assert [answer.result for answer in await import_tasks(client, Import([history]))] == ["imported"]
+            assert [answer.result for answer in await import_tasks(client, ImportRequest([history]))] == [
+                "imported"
+            ]
 
     def assert_complete(self, task: Task) -> None:
         assert task.state == "succeeded", task.reason

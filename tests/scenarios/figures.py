@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from collect_node.client.client import Client
-from collect_node.schema.tasks import BatchAnswer, Shard
+from collect_node.schema.tasks import BulkSubmitResult, Shard
 from node.cli.bench_tasks import line
 from tests.bench.rates import table
 from tests.scenarios.load import lay
@@ -121,7 +121,7 @@ async def lag(rate: float, seconds: float) -> tuple[float, float]:
             ]
             began = time.monotonic()
             clients = [Client([node.url], timeout=60) for node in mesh.nodes]
-            waiting: set[asyncio.Task[BatchAnswer]] = set()
+            waiting: set[asyncio.Task[BulkSubmitResult]] = set()
             for number, body in enumerate(bodies):
                 await asyncio.sleep(began + number * BATCH / rate - time.monotonic())
                 submit_one = clients[number % len(clients)].submit_batch(body, durability=2)

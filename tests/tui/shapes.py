@@ -3,7 +3,7 @@
 from typing import Any
 
 from collect_node.schema.cluster import Cluster, Node
-from collect_node.schema.tasks import Records, Run, Shard, Task
+from collect_node.schema.tasks import RecordCounts, Run, Shard, Task
 from tui.view import Snapshot
 
 
@@ -46,7 +46,7 @@ def task(key: str, state: str = "running", **given: Any) -> Task:
         progress=0.25,
         rate=1234.0,
         eta_s=75.0,
-        records=Records(read=5000, written=4000, dead=3),
+        records=RecordCounts(read=5000, written=4000, dead=3),
         shards={"running": 1},
     )
     base: dict[str, Any] = {
@@ -81,7 +81,7 @@ def shard(key: str, state: str = "running", **given: Any) -> Shard:
         "from_": 0,
         "to": 100,
         "position": 50,
-        "records": Records(written=7),
+        "records": RecordCounts(written=7),
         "error": None,
     }
     return Shard(**{**base, **given})

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import pytest
 from rich.console import Console
 
-from collect_node.schema.tasks import Band, Forecast, Records, Run
+from collect_node.schema.tasks import Forecast, ForecastRange, RecordCounts, Run
 from tests.tui.shapes import cluster, node, shard, snapshot, task
 from tui.frame import frame
 from tui.view import Control, Looking, Page, Snapshot, Tab
@@ -108,7 +108,7 @@ def test_a_long_name_hides_no_number_and_no_failure_on_a_small_screen() -> None:
     failed = task(
         "shop",
         "scheduled",
-        run=Run(id="r", state="failed", records=Records(), shards={}, error="no such file"),
+        run=Run(id="r", state="failed", records=RecordCounts(), shards={}, error="no such file"),
         last_run="failed",
         next_run_at="2030-01-01T00:00:00Z",
     )
@@ -120,7 +120,12 @@ def test_a_long_name_hides_no_number_and_no_failure_on_a_small_screen() -> None:
 
 
 def test_a_task_shows_its_forecast() -> None:
-    forecast = Forecast(records=Band(8, 9, 12), seconds=Band(5, 5, 5), ends_in=Band(1, 2, 3), learning=False)
+    forecast = Forecast(
+        records=ForecastRange(8, 9, 12),
+        seconds=ForecastRange(5, 5, 5),
+        ends_in=ForecastRange(1, 2, 3),
+        learning=False,
+    )
     text = "".join(draw(snapshot(task=task("a", forecast=forecast)), Looking(place="task", ref="local-a")))
     assert "9 (8 to 12) records in 0:00:05" in text
     assert "0:00:02 (0:00:01 to 0:00:03)" in text

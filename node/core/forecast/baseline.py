@@ -11,7 +11,7 @@ tests/node/core/forecast/test_baseline.py measures the constants on real volumes
 import math
 from statistics import median
 
-from collect_node.schema.tasks import Band
+from collect_node.schema.tasks import ForecastRange
 from node.core.forecast.prediction import ERRORS, band, unscaled
 
 Season = tuple[int, ...]
@@ -49,7 +49,7 @@ class Baseline:
     def learning(self) -> bool:
         return len(self._errors) + 1 < LEARNING
 
-    def predict(self, season: Season) -> Band | None:
+    def predict(self, season: Season) -> ForecastRange | None:
         return band(self._median(season) + self._level(), self._errors) if self._seasons else None
 
     def remember(self, season: Season, value: float) -> None:

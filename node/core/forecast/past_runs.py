@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from collect_node.schema.spec import TaskSpec
-from collect_node.schema.tasks import Anomaly, Band
+from collect_node.schema.tasks import Anomaly, ForecastRange
 from node.core.forecast.baseline import Baseline, Season
 from node.core.forecast.prediction import MovingAverage
 from node.core.forecast.streams import MOST_STREAMS, Schemas
@@ -187,14 +187,14 @@ class PastRuns:
     def learning(self) -> bool:
         return not self._baselines or self._baselines["records"].learning
 
-    def records(self, due_ms: int) -> Band | None:
+    def records(self, due_ms: int) -> ForecastRange | None:
         """How many records a run that is due at this time will read."""
         return self._baselines["records"].predict(self._season(due_ms)) if self._baselines else None
 
-    def seconds(self) -> Band | None:
+    def seconds(self) -> ForecastRange | None:
         """How long the next run will take."""
         ms = self._milliseconds.predict()
-        return None if ms is None else Band(ms.low / 1000, ms.expected / 1000, ms.high / 1000)
+        return None if ms is None else ForecastRange(ms.low / 1000, ms.expected / 1000, ms.high / 1000)
 
 
 def _has_seasons(spec: TaskSpec) -> bool:

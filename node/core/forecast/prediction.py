@@ -7,7 +7,7 @@ import math
 from collections.abc import Sequence
 from statistics import quantiles
 
-from collect_node.schema.tasks import Band
+from collect_node.schema.tasks import ForecastRange
 
 ERRORS = 56
 """Errors that are remembered. More make the band steadier, and slower to follow a change."""
@@ -20,12 +20,12 @@ def unscaled(scaled: float) -> float:
     return max(0.0, math.expm1(min(scaled, 50.0)))
 
 
-def band(scaled: float, errors: Sequence[float]) -> Band | None:
+def band(scaled: float, errors: Sequence[float]) -> ForecastRange | None:
     """The band around a prediction that is given on the log scale. None if too few errors are known."""
     if len(errors) < LEAST_ERRORS:
         return None
     low, *_, high = quantiles(errors, n=10)
-    return Band(*(round(unscaled(scaled + error)) for error in (min(0, low), 0, max(0, high))))
+    return ForecastRange(*(round(unscaled(scaled + error)) for error in (min(0, low), 0, max(0, high))))
 
 
 class MovingAverage:
@@ -41,7 +41,7 @@ class MovingAverage:
             self._errors = [*self._errors, scaled - self._mean][-ERRORS:]
             self._mean += max(WEIGHT, 1 / (len(self._errors) + 1)) * (scaled - self._mean)
 
-    def predict(self) -> Band | None:
+    def predict(self) -> ForecastRange | None:
         return None if self._mean is None else band(self._mean, self._errors)
 
 

@@ -11,7 +11,7 @@ from datetime import datetime
 
 from msgspec.structs import asdict, replace
 
-from collect_node.schema.alerts import Alert, AlertGroup, AlertStatus, Delivery
+from collect_node.schema.alerts import Alert, AlertDelivery, AlertGroup, AlertStatus
 from node.services.alerts.settings import Receiver
 from node.services.alerts.symptoms import id_of, merged
 
@@ -79,7 +79,9 @@ def wants(name: str, receiver: Receiver, alert: AlertStatus) -> bool:
     return receiver.severity in ("warning", alert.severity)
 
 
-def due(alert: AlertStatus, last: Delivery | None, *, now: datetime, interval: float, repeat: float) -> bool:
+def due(
+    alert: AlertStatus, last: AlertDelivery | None, *, now: datetime, interval: float, repeat: float
+) -> bool:
     """Whether a receiver needs a message now. `repeat`: 0 for never."""
     if alert.silenced or alert.state == "pending":
         return False
@@ -94,9 +96,9 @@ def due(alert: AlertStatus, last: Delivery | None, *, now: datetime, interval: f
     return alert.state == "firing" and (grown or 0 < repeat <= age)
 
 
-def attempt(alert: Alert, last: Delivery | None, now: datetime) -> Delivery:
+def attempt(alert: Alert, last: AlertDelivery | None, now: datetime) -> AlertDelivery:
     """The delivery that begins now."""
-    made = Delivery(since=alert.since, state=alert.state, count=alert.count - alert.muted, at=now)
+    made = AlertDelivery(since=alert.since, state=alert.state, count=alert.count - alert.muted, at=now)
     if last is None or last.outcome == "sent":
         return made
     uncertain = last.state == alert.state and (last.uncertain or last.outcome == "sending")

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from collect_node.schema.alerts import AlertExample, AlertGroup, Silence
-from collect_node.schema.cluster import MOST_BEHIND, TaskLag
+from collect_node.schema.cluster import MAX_LAGGING_TASKS, TaskLag
 from node.clock import wall_ms
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
@@ -56,7 +56,7 @@ class Scan:
 
     def behind(self, tenant: str | None) -> list[TaskLag]:
         found = (task for owner, tasks in self._behind.items() if tenant in (None, owner) for task in tasks)
-        return heapq.nlargest(MOST_BEHIND, found)
+        return heapq.nlargest(MAX_LAGGING_TASKS, found)
 
     def _of_node(self) -> Iterator[Symptom]:
         name = self._host.config.node.name
@@ -140,5 +140,5 @@ class Scan:
 def _note_lag(work: LiveTask, heap: list[TaskLag]) -> None:
     now, task = wall_ms(), str(work.id)
     if (lag := work.lag(now)) is not None:
-        push = heapq.heappush if len(heap) < MOST_BEHIND else heapq.heappushpop
+        push = heapq.heappush if len(heap) < MAX_LAGGING_TASKS else heapq.heappushpop
         push(heap, TaskLag(late_s=work.late(now) or 0, lag_s=lag, id=task, name=work.entry.name or task))

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 import msgspec
 from yarl import URL
 
-from collect_node.schema.alerts import Severity, Text
+from collect_node.schema.alerts import Severity, ShortText
 from collect_node.schema.spec import Name, Seconds
 from node.config.setting import Setting
 from node.spec import units
@@ -71,7 +71,7 @@ class Rule(Section, kw_only=True):
     ]
     above: str | float | None = None
     below: str | float | None = None
-    tasks: Text = "*"
+    tasks: ShortText = "*"
     tenant: Name | None = None
     for_: Seconds | None = msgspec.field(name="for", default=None)
     severity: Severity = "warning"

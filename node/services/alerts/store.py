@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from collect_node.schema.alerts import Alert, AlertStatus, Delivery, Silence
+from collect_node.schema.alerts import Alert, AlertDelivery, AlertStatus, Silence
 from node.runtime.sharing import keep
 from node.service import Host
 from node.services.alerts.log import AlertEntry, AlertLog
@@ -85,7 +85,7 @@ class AlertStore:
     def __init__(self, host: Host) -> None:
         self._settings = host.settings
         self.alerts = Table(host, "alert", Alert, days=1)
-        self.deliveries = Table(host, "delivery", Delivery, days=7)
+        self.deliveries = Table(host, "delivery", AlertDelivery, days=7)
         self.acknowledgements = Table(host, "acknowledgement", Acknowledgement, days=7)
         self.silences = Table(host, "silence", Silence, days=0)
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.schema.access import Audit, AuditCheck, AuditEntry
+from collect_node.schema.access import AuditCheck, AuditEntry, AuditPage
 from gossip.identity import NodeId
 from gossip.member import State
 from node.problems import Refused
@@ -21,7 +21,7 @@ class AuditLogs:
     def __init__(self, host: Host) -> None:
         self._host = host
 
-    async def read(self, wanted: Filter) -> Audit:
+    async def read(self, wanted: Filter) -> AuditPage:
         answers = await self._everywhere("audit-read", msgspec.to_builtins(wanted), READ_WITHIN)
         missing = {node: answer for node, answer in answers if isinstance(answer, str)}
         found = [
@@ -31,7 +31,7 @@ class AuditLogs:
             for entry in msgspec.convert(answer, list[AuditEntry])
         ]
         found.sort(key=lambda entry: entry.at)
-        return Audit(entries=found[-wanted.limit :], missing=missing)
+        return AuditPage(entries=found[-wanted.limit :], missing=missing)
 
     async def verify(self) -> list[AuditCheck]:
         answers = await self._everywhere("audit-verify", {}, VERIFY_WITHIN)

@@ -6,7 +6,7 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta
 
-from collect_node.schema.access import Audit, AuditCheck
+from collect_node.schema.access import AuditCheck, AuditPage
 from node.api.request import MAX_LIMIT, check_parameters, parameter_flag, parameter_int, tenant_of
 from node.api.response import json_answer, list_answer
 from node.api.route import JSON, NDJSON, Parameter, Route, part
@@ -82,7 +82,7 @@ ROUTES = (
             Parameter("tenant", "Only requests with the tokens of this tenant."),
             Parameter("limit", "Number of entries.", Annotated[int, Meta(ge=1, le=MAX_LIMIT)]),
         ),
-        answers={200: Audit},
+        answers={200: AuditPage},
     ),
     Route(
         method="GET",

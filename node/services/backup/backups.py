@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 from structlog import get_logger
 
-from collect_node.schema.backup import BackupStatus, Drill
+from collect_node.schema.backup import BackupStatus, DrillResult
 from gossip.identity import NodeId
 from node.clock import boottime, wall_ms
 from node.core.task_view import instant
@@ -42,7 +42,7 @@ class Backups:
         self._host = host
         self.shipper = Shipper(host) if host.config.backup.url else None
         self.operations = {"backup-status": self._status, "backup-drill": self._drill}
-        self.drill: Drill | None = None
+        self.drill: DrillResult | None = None
         self._next_drill = boottime() + DRILL_SOON
         self._error: str | None = None
         self._unprotected: list[str] = []
@@ -111,7 +111,7 @@ class Backups:
             try:
                 self.drill = await self.shipper.drill()
             except (OSError, ValueError) as error:
-                self.drill = Drill(at=instant(wall_ms()), slot=None, facts=0, problems=[str(error)])
+                self.drill = DrillResult(at=instant(wall_ms()), slot=None, facts=0, problems=[str(error)])
             proven = self.drill.facts and not self.drill.problems
             self._next_drill = boottime() + (DRILL_EVERY if proven else DRILL_SOON)
             log.info("a drill has read the backup", facts=self.drill.facts, problems=self.drill.problems)

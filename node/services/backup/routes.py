@@ -2,7 +2,7 @@
 
 from aiohttp import web
 
-from collect_node.schema.backup import BackupStatus, SharedRecords
+from collect_node.schema.backup import BackupStatus, SettingsBackup
 from node.api.request import Nothing, check_parameters, read_table
 from node.api.response import json_answer
 from node.api.route import Route, part
@@ -23,7 +23,7 @@ async def drill(request: web.Request) -> web.Response:
 async def restore(request: web.Request) -> web.Response:
     """Returns the kinds of records that changed."""
     check_parameters(request)
-    body, _ = await read_table(request, SharedRecords)
+    body, _ = await read_table(request, SettingsBackup)
     return json_answer(await part(request, Backups).restore(body.records))
 
 
@@ -39,7 +39,7 @@ ROUTES = (
     ),
     Route(
         method="POST", path="/v1/backup/settings", handler=restore, name="restore_settings", tag="backup", role="admin",
-        about="Merge the settings and access tokens of a backup into this mesh.", body=SharedRecords,
+        about="Merge the settings and access tokens of a backup into this mesh.", body=SettingsBackup,
         answers={200: list[str]}, problems=(422, 503),
     ),
 )  # fmt: skip

@@ -10,7 +10,7 @@ from functools import cached_property
 import msgspec
 from pyroaring import BitMap
 
-from collect_node.schema.backup import Drill
+from collect_node.schema.backup import DrillResult
 from node.backup import objects
 from node.backup.objects import Entry, Object
 from node.backup.replay import Replay, days_of
@@ -194,7 +194,7 @@ class Shipper:
 
     # ---- drills
 
-    async def drill(self) -> Drill:
+    async def drill(self) -> DrillResult:
         """Read a random slot back, and compare it. If it differs, a new series begins. Raises OSError, Rotten."""
         async with self._busy:
             await self._ship()
@@ -210,7 +210,7 @@ class Shipper:
             async with self._busy:
                 await self._send()
                 self._begin(safe=set())
-        return Drill(
+        return DrillResult(
             at=instant(wall_ms()),
             slot=None if slot is None else shown(slot),
             facts=facts,

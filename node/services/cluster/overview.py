@@ -11,10 +11,10 @@ import msgspec
 import psutil
 
 from collect_node.schema.cluster import (
-    MOST_BEHIND,
+    MAX_LAGGING_TASKS,
     NODE_ROLES,
     Cluster,
-    Drain,
+    DrainProgress,
     MeshHealth,
     MeshOverview,
     Node,
@@ -124,7 +124,7 @@ class Overview:
         """The tasks that are furthest behind. Each node finds its own while it scans for alerts."""
         parts = await self._host.rpc.call_all(self.core.ownership.live(), "behind", {"tenant": tenant})
         found = msgspec.convert([task for part in parts.values() for task in part or ()], list[TaskLag])
-        return sorted(found, reverse=True)[:MOST_BEHIND]
+        return sorted(found, reverse=True)[:MAX_LAGGING_TASKS]
 
     async def _cluster(self) -> dict[str, Any]:
         """The fields of a `Cluster`."""
@@ -184,7 +184,7 @@ class Overview:
             if "store" in (member.meta.roles or NODE_ROLES)
             else bool(answer and answer.get("drain")),
             roles=list(member.meta.roles or NODE_ROLES),
-            drain=msgspec.convert(answer["drain"], Drain) if answer and answer.get("drain") else None,
+            drain=msgspec.convert(answer["drain"], DrainProgress) if answer and answer.get("drain") else None,
         )
 
     def find(self, ref: str, *, also: Collection[NodeId] = ()) -> NodeId:

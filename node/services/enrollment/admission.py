@@ -5,7 +5,7 @@ from typing import Any, Literal, TypeVar
 
 from structlog import get_logger
 
-from collect_node.schema.access import IssuedToken, JoinKey, JoinToken, Verdict
+from collect_node.schema.access import IssuedToken, JoinKey, JoinToken, Revocation
 from gossip.identity import NodeId
 from node.clock import wall_ms
 from node.core.task_view import instant
@@ -64,7 +64,7 @@ class Admission:
         key = await self._keep(lambda enrollment: enrollment.rotate())
         return JoinKey(mesh=key.mesh_id, generation=key.generation)
 
-    async def revoke(self, node: str, *, keep_key: bool) -> Verdict:
+    async def revoke(self, node: str, *, keep_key: bool) -> Revocation:
         """Revoke first, then rotate the key, so that no member passes the new key to the revoked node."""
         entry = self._find(node, [entry for entry in self._roster.entries() if not entry.revoked])
         if entry.id == self._me:
@@ -74,12 +74,12 @@ class Admission:
             await self._keep(lambda enrollment: enrollment.rotate())
         return self._verdict(self._roster.entry(entry.id) or entry)
 
-    async def readmit(self, node: str) -> Verdict:
+    async def readmit(self, node: str) -> Revocation:
         entry = self._find(node, self._roster.revoked(), "revoked ")
         await self._judge(entry.id, revoked=False)
         return self._verdict(self._roster.entry(entry.id) or entry)
 
-    async def revoked(self) -> list[Verdict]:
+    async def revoked(self) -> list[Revocation]:
         return [self._verdict(entry) for entry in self._roster.revoked()]
 
     async def _judge(self, node: NodeId, *, revoked: bool) -> None:
@@ -88,8 +88,8 @@ class Admission:
     async def _keep(self, act: Callable[[Enrollment], Coroutine[Any, Any, T]]) -> T:
         return await keep(self._membership, act)
 
-    def _verdict(self, entry: Entry) -> Verdict:
-        return Verdict(
+    def _verdict(self, entry: Entry) -> Revocation:
+        return Revocation(
             node=entry.id, name=entry.name, revoked=entry.revoked, generation=self._ring.current.generation
         )
 

@@ -5,7 +5,7 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta
 
-from collect_node.schema.access import IssuedToken, JoinKey, JoinToken, Verdict
+from collect_node.schema.access import IssuedToken, JoinKey, JoinToken, Revocation
 from node.api.request import Nothing, check_parameters, read_table
 from node.api.response import json_answer
 from node.api.route import Route, part
@@ -153,7 +153,7 @@ ROUTES = (
         role="admin",
         body=RevokeBody,
         body_required=False,
-        answers={200: Verdict},
+        answers={200: Revocation},
         problems=(404, 409, 422, 503),
     ),
     Route(
@@ -166,7 +166,7 @@ ROUTES = (
         role="admin",
         body=Nothing,
         body_required=False,
-        answers={200: Verdict},
+        answers={200: Revocation},
         problems=(404, 409, 422, 503),
     ),
     Route(
@@ -177,7 +177,7 @@ ROUTES = (
         about="The nodes that are shut out.",
         tag="admission",
         role="admin",
-        answers={200: list[Verdict]},
+        answers={200: list[Revocation]},
         problems=(),
     ),
 )

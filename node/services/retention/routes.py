@@ -5,7 +5,7 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta
 
-from collect_node.schema.tasks import Deletion
+from collect_node.schema.tasks import DeletionReport
 from node.api.request import check_parameters, read_table, tenant_of
 from node.api.response import json_answer
 from node.api.route import Parameter, Route, part, record_change
@@ -59,11 +59,11 @@ ROUTES = (
     Route(
         method="POST", path="/v1/retention", handler=apply, name="apply_retention", tag="retention", role="admin",
         about="Apply the retention rules now.", scope="tenant", parameters=(_TENANT,),
-        body=RetentionBody, answers={200: list[Deletion]}, problems=(422,),
+        body=RetentionBody, answers={200: list[DeletionReport]}, problems=(422,),
     ),
     Route(
         method="POST", path="/v1/erasures", handler=erase, name="erase_records", tag="retention", role="admin",
         about="Delete records from sinks and dead letters, by the value of a field.", scope="tenant",
-        parameters=(_TENANT,), body=ErasureBody, answers={200: list[Deletion]}, problems=(422,),
+        parameters=(_TENANT,), body=ErasureBody, answers={200: list[DeletionReport]}, problems=(422,),
     ),
 )  # fmt: skip

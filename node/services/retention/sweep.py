@@ -13,7 +13,7 @@ from structlog import get_logger
 
 from collect_node.plugin.erasure import Erasure
 from collect_node.plugin.exact_json import text_of
-from collect_node.schema.tasks import Deletion
+from collect_node.schema.tasks import DeletionReport
 from gossip.identity import NodeId
 from gossip.member import State
 from node.clock import wall_ms
@@ -62,7 +62,7 @@ class Sweeps:
         self.operations = {"sweep": self._asked, "erase": self._sinks.here}
         self.deleted = Counter(tasks=0, runs=0, records=0, dead_letters=0, audit=0)
 
-    async def everywhere(self, order: Order) -> list[Deletion]:
+    async def everywhere(self, order: Order) -> list[DeletionReport]:
         slots: dict[NodeId | None, list[int]] = {}
         for region in Routes(self._core).regions():
             for slot, steward in enumerate(self._core.stewards_in(region), slot_in(region, 0)):
@@ -74,14 +74,14 @@ class Sweeps:
             (one for some in answers for one in some), key=lambda one: (one.tenant or "", one.name or "")
         )
 
-    async def audit(self, nodes: list[NodeId], order: Order) -> list[Deletion]:
+    async def audit(self, nodes: list[NodeId], order: Order) -> list[DeletionReport]:
         """Has these nodes delete the old entries of tenants from their audit logs."""
         found = []
         for key, rule in () if order.field or order.task else self._host.settings.all(RULES).items():
             tenant, _, name = key.partition(":")
             if rule.audit is None or order.tenant not in (None, tenant):
                 continue
-            done = Deletion(tenant=tenant, name=name or None, plan=order.plan or rule.plan)
+            done = DeletionReport(tenant=tenant, name=name or None, plan=order.plan or rule.plan)
             if name:
                 done.problem = f"audit is kept by tenant; move it from retention.{key} to retention.{tenant}"
             else:
@@ -89,7 +89,7 @@ class Sweeps:
             found.append(done)
         return [done for done in found if done.audit or done.problem]
 
-    async def _expire(self, node: NodeId, since_ms: int, done: Deletion) -> None:
+    async def _expire(self, node: NodeId, since_ms: int, done: DeletionReport) -> None:
         name = self._core.ownership.members[node].meta.name
         arguments = {"tenant": done.tenant, "before": instant(since_ms), "plan": done.plan}
         try:
@@ -102,22 +102,22 @@ class Sweeps:
             self.deleted["audit"] += count
             log.info("deleted by a rule", tenant=done.tenant, audit=count, on=name)
 
-    async def _ask(self, node: NodeId | None, slots: list[int], order: Order) -> list[Deletion]:
+    async def _ask(self, node: NodeId | None, slots: list[int], order: Order) -> list[DeletionReport]:
         if node is None:
-            return [Deletion(problem="some tasks have no steward now; repeat the command later")]
+            return [DeletionReport(problem="some tasks have no steward now; repeat the command later")]
         try:
             answer = await long_call(
                 self._host, node, "sweep", {"slots": slots, "order": msgspec.to_builtins(order)}
             )
         except (NoAnswer, Refused) as error:
-            return [Deletion(problem=str(error))]
-        return msgspec.convert(answer, list[Deletion])
+            return [DeletionReport(problem=str(error))]
+        return msgspec.convert(answer, list[DeletionReport])
 
     async def _asked(self, arguments: dict[str, Any]) -> Any:
         order = msgspec.convert(arguments["order"], Order)
         return msgspec.to_builtins([one async for one in self.here(arguments["slots"], order)])
 
-    async def here(self, slots: list[int], order: Order) -> AsyncIterator[Deletion]:
+    async def here(self, slots: list[int], order: Order) -> AsyncIterator[DeletionReport]:
         """Yields a result for each batch with findings. If the order names tasks, every matching batch has one."""
         rules = self._host.settings.all(RULES)
         only = parse(order.task or "")
@@ -131,7 +131,7 @@ class Sweeps:
                 or (only and not self._readers(task, order))
             ):
                 continue
-            done = Deletion(task=str(task), name=name, tenant=tenant, plan=order.plan or rule.plan)
+            done = DeletionReport(task=str(task), name=name, tenant=tenant, plan=order.plan or rule.plan)
             try:
                 await self._sweep(task, rule, order, done)
                 if rule.tasks and not (name and rule is rules.get(tenant) and self._adds(task, order)):
@@ -168,7 +168,7 @@ class Sweeps:
             places = [place for place in places if place == only.place]
         return [TaskReader(self._core, first._replace(place=place), wall_ms(), ledger) for place in places]
 
-    async def _sweep(self, first: TaskId, rule: Rule, order: Order, done: Deletion) -> None:
+    async def _sweep(self, first: TaskId, rule: Rule, order: Order, done: DeletionReport) -> None:
         erasure = Erasure(
             task="", field=order.field or rule.field, values=order.values, plan=done.plan,
             before=instant(_since(rule.records)) if rule.records else "",
@@ -188,7 +188,7 @@ class Sweeps:
             if len(reader.facts.runs) > 1:
                 await self._runs(reader.id, _since(rule.runs), done)
 
-    async def _runs(self, task: TaskId, since_ms: int, done: Deletion) -> None:
+    async def _runs(self, task: TaskId, since_ms: int, done: DeletionReport) -> None:
         reader = TaskReader(self._core, task, wall_ms(), self._compactor.read(task.slot, task.batch))
         names = pruning.ended_before(reader.work, since_ms)
         if names and self._core.protocol < pieces.SINCE:
@@ -203,7 +203,7 @@ class Sweeps:
         """Whether the task's runs accumulate records. If it were deleted, its next submit would replace them all."""
         return any(reader.effective.spec.mode != "full" for reader in self._readers(first, order))
 
-    async def _records(self, reader: TaskReader, erasure: Erasure, done: Deletion) -> None:
+    async def _records(self, reader: TaskReader, erasure: Erasure, done: DeletionReport) -> None:
         if erasure.before and reader.desired.deleted:  # it may have moved to a mesh with other rules
             return
         runs, running = set(reader.facts.runs), reader.state()[0] == "running"
@@ -219,7 +219,9 @@ class Sweeps:
             done.records += count
             _add_problem(done, problem)
 
-    async def _letters(self, reader: TaskReader, erasure: Erasure, since_ms: int, done: Deletion) -> None:
+    async def _letters(
+        self, reader: TaskReader, erasure: Erasure, since_ms: int, done: DeletionReport
+    ) -> None:
         """Erase matching dead letters, including those that were replayed and are no longer listed."""
         task, facts = reader.id, reader.facts
         letters = facts.letters().values()
@@ -232,7 +234,7 @@ class Sweeps:
             await self._write(task.slot, fact)
         done.dead_letters += len(ids)
 
-    async def _tasks(self, first: TaskId, order: Order, since_ms: int, done: Deletion) -> None:
+    async def _tasks(self, first: TaskId, order: Order, since_ms: int, done: DeletionReport) -> None:
         slot, batch, _ = first
         ledger = self._core.replicator.ledger(slot)
         end = (
@@ -257,7 +259,7 @@ class Sweeps:
             raise refuse(507, "disk", "the node could not write its log")
 
 
-def _add_problem(done: Deletion, problem: str | None) -> None:
+def _add_problem(done: DeletionReport, problem: str | None) -> None:
     """The tasks of a bulk submit share one result, which shows the first few different problems."""
     known = done.problem or ""
     if problem and problem not in known and len(known) < MAX_PROBLEM_LENGTH:

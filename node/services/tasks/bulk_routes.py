@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Iterable
 import msgspec
 from aiohttp import web
 
-from collect_node.schema.tasks import BatchAnswer, Problem, RejectedLine
+from collect_node.schema.tasks import BulkSubmitResult, Problem, RejectedLine
 from node.api.connections import CONNECTIONS
 from node.api.request import BODY_TIMEOUT, check_parameters, idempotency_key, parameter_flag, parameter_int
 from node.api.response import json_answer
@@ -82,7 +82,7 @@ class Batch:
         while len(self._pending) > IN_FLIGHT:
             await self._settle(asyncio.FIRST_COMPLETED)
 
-    async def answer(self) -> BatchAnswer:
+    async def answer(self) -> BulkSubmitResult:
         """The outcome of all lines. Raises the mesh's refusal if it did not accept every group."""
         while self._pending:
             await self._settle(asyncio.ALL_COMPLETED)
@@ -90,7 +90,7 @@ class Batch:
         if self._refused is not None:
             told = msgspec.structs.replace(self._refused.problem, state_changed=accepted > 0)
             raise Refused(told, retry_after=self._refused.retry_after)
-        return BatchAnswer(
+        return BulkSubmitResult(
             accepted=accepted,
             ids=self._ids,
             rejected=sorted(self._rejected, key=lambda rejected: rejected.line),
@@ -237,7 +237,7 @@ ROUTES = (
         ),
         body=str,
         media=(NDJSON,),
-        answers={200: BatchAnswer},
+        answers={200: BulkSubmitResult},
         problems=(415, 429, 503, 507),
     ),
 )

@@ -1,6 +1,6 @@
 """Why tasks failed, over the whole mesh: one group for each cause."""
 
-from collect_node.schema.tasks import FailureGroup, Failures, Task
+from collect_node.schema.tasks import FailureGroup, FailureSummary, Task
 from node.error_summary import common_part
 from node.services.tasks.router import Query, TaskRouter
 
@@ -14,13 +14,15 @@ class FailureReport:
     def __init__(self, tasks: TaskRouter) -> None:
         self._tasks = tasks
 
-    async def failures(self, tenant: str | None) -> Failures:
+    async def failures(self, tenant: str | None) -> FailureSummary:
         page = await self._tasks.query(Query(state=("failed",), tenant=tenant, sort="-updated", limit=MOST))
         groups: dict[str, list[Task]] = {}
         for task in page.items:
             groups.setdefault(common_part(_cause(task)), []).append(task)
         ranked = sorted(groups.items(), key=lambda group: len(group[1]), reverse=True)
-        return Failures(groups=[_group(*each) for each in ranked], more=bool(page.next or page.unsorted))
+        return FailureSummary(
+            groups=[_group(*each) for each in ranked], more=bool(page.next or page.unsorted)
+        )
 
 
 def _cause(task: Task) -> str:

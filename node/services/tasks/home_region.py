@@ -19,7 +19,7 @@ from typing import Any
 
 from yarl import URL
 
-from collect_node.schema.spec import MOST_SINKS
+from collect_node.schema.spec import MAX_SINKS
 from node.core.machine import Core
 from node.problems import Refused
 from node.runtime.calls import Routes, Rpc, at_once
@@ -169,7 +169,7 @@ class HomeRegions:
         """The tasks that were made for the `sinks` of this one: name -> region. They share its slot. Raises Refused."""
         slot = slot_of(task_digest(tenant, name), self.core.config.slots)
         slots = [slot_in(region, slot) for region in (self.core.config.region, *self.routes.elsewhere())]
-        wanted = {"tenant": tenant, "name": name, "limit": MOST_SINKS}
+        wanted = {"tenant": tenant, "name": name, "limit": MAX_SINKS}
         answers = await asyncio.gather(*(ask(one, "query", {**wanted, "slots": [one]}) for one in slots))
         found = sorted((task["name"], task["region"]) for answer in answers for task in answer)
         return {sink: region for sink, region in found if sink.startswith(f"{name}.")}

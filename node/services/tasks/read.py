@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from pyroaring import BitMap
 
-from collect_node.schema.tasks import NO_NODE, ErrorEntry, Task, Why
+from collect_node.schema.tasks import NO_NODE, ErrorEntry, Task, TaskExplanation
 from node.clock import wall_ms
 from node.core.machine import Core
 from node.core.task_view import FAILING, TaskReader
@@ -259,7 +259,7 @@ def plain(value: Any) -> Any:
 NO_STEWARD = "its slot has no steward now: its replicas are gone or not ready; it continues when one is back"
 
 
-def why(needs: dict[str, Any]) -> Why:
+def why(needs: dict[str, Any]) -> TaskExplanation:
     task, nodes = needs["task"], needs["nodes"]
     told = task["reason"] or ""
     errors = msgspec.convert(needs["errors"], list[ErrorEntry])
@@ -275,7 +275,9 @@ def why(needs: dict[str, Any]) -> Why:
     if not reasons:
         reasons.append("it waits for a free place on a node")
     reasons += [*_about_letters(task), *task.get("warnings", [])]
-    return Why(task=task["id"], state=task["state"], reasons=reasons, nodes=nodes, errors=causes(errors))
+    return TaskExplanation(
+        task=task["id"], state=task["state"], reasons=reasons, nodes=nodes, errors=causes(errors)
+    )
 
 
 def _about_state(task: dict[str, Any]) -> list[str]:

@@ -19,12 +19,12 @@ from collect_node.schema.tasks import (
     Coverage,
     ErrorEntry,
     LogEntry,
-    Page,
     ProblemItem,
+    ResultPage,
     Run,
     Shard,
     Task,
-    Why,
+    TaskExplanation,
     is_selected,
 )
 from gossip.identity import NodeId
@@ -419,18 +419,18 @@ class TaskRouter:
 
     async def dead_letters(
         self, ref: str, *, tenant: str | None, cursor: str | None = None, limit: int = 1000
-    ) -> Page:
+    ) -> ResultPage:
         answer = await self._ask(ref, tenant, "letters", after=cursor, limit=limit)
-        return Page(items=answer["items"], next=answer["next"])
+        return ResultPage(items=answer["items"], next=answer["next"])
 
-    async def why(self, ref: str, *, tenant: str | None) -> Why:
+    async def why(self, ref: str, *, tenant: str | None) -> TaskExplanation:
         needs = await self._ask(ref, tenant, "needs")
         found = why(needs)
         if found.state not in TERMINAL:
             found.reasons[:0] = self._host.quotas.delays(needs["task"]["tenant"])
         return found
 
-    async def query(self, query: Query) -> Page:
+    async def query(self, query: Query) -> ResultPage:
         """One page over all slots. Each node is asked once; the answers are merged by id, or as `sort` says."""
         if query.sort:
             return await self._sorted(query, query.sort)
@@ -443,11 +443,11 @@ class TaskRouter:
         items.sort(key=lambda task: parse(task.id) or ())
         more = len(items) > query.limit
         items = items[: query.limit]
-        return Page(
+        return ResultPage(
             items=items, next=items[-1].id if more and items else None, partial=bool(missing), missing=missing
         )
 
-    async def _sorted(self, query: Query, by: str) -> Page:
+    async def _sorted(self, query: Query, by: str) -> ResultPage:
         """The cursor is the number of tasks before the page."""
         cursor = query.cursor or "0"
         if not (cursor.isascii() and cursor.isdigit() and len(cursor) < 10):
@@ -455,7 +455,7 @@ class TaskRouter:
         end = int(cursor) + query.limit
         answers, missing = await self._ask_all("sorted", query, {"sort": by, "limit": end})
         found = ordered([task for answer in answers for task in answer["tasks"]], by)
-        return Page(
+        return ResultPage(
             items=msgspec.convert(found[int(cursor) : end], list[Task]),
             next=str(end) if len(found) > end else None,
             partial=bool(missing),

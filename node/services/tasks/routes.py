@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal
 from aiohttp import web
 from msgspec import Meta
 
-from collect_node.schema.cluster import Told
+from collect_node.schema.cluster import MatchCount
 from collect_node.schema.spec import NewTask, TaskFile
 from collect_node.schema.tasks import (
     TASK_STATES,
@@ -21,14 +21,14 @@ from collect_node.schema.tasks import (
     Coverage,
     DeadLetterPage,
     ErrorEntry,
-    Failures,
+    FailureSummary,
     LogEntry,
     Run,
     Shard,
     SubmitPlan,
     Task,
+    TaskExplanation,
     TaskPage,
-    Why,
 )
 from node.api.request import (
     MAX_LIMIT,
@@ -274,7 +274,7 @@ TASKS_ROUTES = (
         tag="tasks",
         role="viewer",
         scope="tenant",
-        answers={200: Failures},
+        answers={200: FailureSummary},
         problems=(503,),
     ),
     Route(
@@ -397,7 +397,7 @@ async def _many(request: web.Request, query: Query) -> web.Response:
         action, query, await _arguments(request, action), key=key
     )
     record_change(request, None, {"tasks": told})
-    return json_answer(Told(told=told), headers={"Idempotency-Key": key})
+    return json_answer(MatchCount(told=told), headers={"Idempotency-Key": key})
 
 
 async def _arguments(request: web.Request, action: str) -> dict[str, Any]:
@@ -482,12 +482,12 @@ CONTROL_ROUTES = (
         act_many,
         "tasks",
         "{action} all tasks that match the filter.",
-        Told,
+        MatchCount,
         *FILTERS,
         Parameter("all", "Select all tasks. Required if no filter is given.", bool),
     ),
     *_act_route(
-        "/v1/tenants/{tenant}/{action}", act_tenant, "tenant", "{action} all tasks of a tenant.", Told
+        "/v1/tenants/{tenant}/{action}", act_tenant, "tenant", "{action} all tasks of a tenant.", MatchCount
     ),
     _change_route("PUT", replace, "Replace the task's spec.", NewTask),
     _change_route("PATCH", patch, "Change priority, limits or retry.", PatchBody),
@@ -620,7 +620,7 @@ DETAILS_ROUTES = (
     _route("log", task_log, "Its last changes, runs and handovers, the newest first.", list[LogEntry]),
     _route("errors", errors, "Failures of its shards, and its dead letters in groups.", list[ErrorEntry]),
     _route("dead-letters", dead_letters, "Records that were set aside.", DeadLetterPage, *PAGING),
-    _route("why", why, "Why it does, or does not, progress.", Why, lines=False),
+    _route("why", why, "Why it does, or does not, progress.", TaskExplanation, lines=False),
     Route(
         method="GET",
         path="/v1/tasks/{id}/export",

@@ -7,7 +7,7 @@ from typing import Any
 
 from aiohttp import web
 
-from collect_node.schema.backup import MAX_HISTORY, Import, Imported, TaskHistory
+from collect_node.schema.backup import MAX_HISTORY, ImportRequest, ImportResult, TaskHistory
 from node.api.request import check_parameters, read_table, ref_of, tenant_of
 from node.api.response import json_answer
 from node.api.route import TENANT, Route, part
@@ -38,19 +38,19 @@ class Histories:
         data = await self._router.ask_slot(
             task.slot, "task-history", {"slot": task.slot, "batch": task.batch}
         )
-        return TaskHistory.of(str(task), data)
+        return TaskHistory.from_bytes(str(task), data)
 
-    async def take(self, given: TaskHistory, request: Import) -> Imported:
+    async def take(self, given: TaskHistory, request: ImportRequest) -> ImportResult:
         try:
-            return Imported(given.task, await self._take(given, request))
+            return ImportResult(given.task, await self._take(given, request))
         except InvalidSpec as error:
-            return Imported(given.task, "refused", count_errors(error.items, "the task"))
+            return ImportResult(given.task, "refused", count_errors(error.items, "the task"))
         except Refused as refused:
-            return Imported(given.task, "refused", refused.problem.detail)
+            return ImportResult(given.task, "refused", refused.problem.detail)
         except ValueError as error:
-            return Imported(given.task, "refused", str(error))
+            return ImportResult(given.task, "refused", str(error))
 
-    async def _take(self, given: TaskHistory, request: Import) -> Any:
+    async def _take(self, given: TaskHistory, request: ImportRequest) -> Any:
         if (task := parse(given.task)) is None:
             raise ValueError("this is not a task id")
         data = base64.b64decode(given.facts)
@@ -178,7 +178,7 @@ async def read_task_history(request: web.Request) -> web.Response:
 async def import_tasks(request: web.Request) -> web.Response:
     """The answer says what became of each history. A task that exists is never changed."""
     check_parameters(request)
-    body, _ = await read_table(request.clone(client_max_size=2 * MAX_HISTORY), Import)
+    body, _ = await read_table(request.clone(client_max_size=2 * MAX_HISTORY), ImportRequest)
     histories = part(request, Histories)
     return json_answer(await asyncio.gather(*(histories.take(given, body) for given in body.histories)))
 
@@ -191,6 +191,7 @@ ROUTES = (
     ),
     Route(
         method="POST", path="/v1/imports", handler=import_tasks, name="import_tasks", tag="backup", role="admin",
-        about="Create tasks from their histories.", body=Import, answers={200: list[Imported]}, problems=(422,),
+        about="Create tasks from their histories.",
+        body=ImportRequest, answers={200: list[ImportResult]}, problems=(422,),
     ),
 )  # fmt: skip

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from collect_node.client.client import Client
-from collect_node.schema.backup import BackupStatus, Drill
+from collect_node.schema.backup import BackupStatus, DrillResult
 from node.app import App
 from node.backup import objects
 from node.backup.objects import Entry, Object
@@ -43,7 +43,7 @@ async def backed_up(root: Path, url: str) -> AsyncIterator[Client]:
         await app.stop()
 
 
-async def drill(client: Client) -> Drill:
+async def drill(client: Client) -> DrillResult:
     (status,) = await client.request("POST", "/v1/backup/drill", list[BackupStatus])
     assert status.drill is not None
     return status.drill
@@ -77,7 +77,7 @@ async def test_a_node_drills_after_ten_minutes_then_weekly_and_soon_after_a_fail
         async def looked() -> bool:
             return clock.call_count > 3
 
-        async def after(seconds: float) -> Drill | None:
+        async def after(seconds: float) -> DrillResult | None:
             clock.return_value += seconds
             clock.reset_mock()
             await until(looked, "the node has looked at its clock")

@@ -15,7 +15,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from collect_node.client.client import Client
-from collect_node.schema.cluster import Drain
+from collect_node.schema.cluster import DrainProgress
 from collect_node.schema.tasks import Task
 from node.cli.app import COMMANDS, GROUPS, build, run
 from node.cli.drain import line, share
@@ -613,12 +613,16 @@ def test_help_loads_no_heavy_library() -> None:
 @pytest.mark.parametrize(
     ("drain", "done", "left"),
     [
-        (Drain(total=4, copies=4, running=1), 0.5, "4 of 4 copies not yet on other nodes  1 jobs running"),
-        (Drain(total=4, copies=1, waits_for=["old"]), 0.875, "waits for dead nodes: old"),
-        (Drain(total=4, done=True), 1.0, "0 of 4 copies"),
+        (
+            DrainProgress(total=4, copies=4, running=1),
+            0.5,
+            "4 of 4 copies not yet on other nodes  1 jobs running",
+        ),
+        (DrainProgress(total=4, copies=1, waits_for=["old"]), 0.875, "waits for dead nodes: old"),
+        (DrainProgress(total=4, done=True), 1.0, "0 of 4 copies"),
     ],
 )
-def test_how_far_a_drain_is(drain: Drain, done: float, left: str) -> None:
+def test_how_far_a_drain_is(drain: DrainProgress, done: float, left: str) -> None:
     assert share(drain) == done
     assert left in line(drain)
 

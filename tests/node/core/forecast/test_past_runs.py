@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.schema.tasks import Band
+from collect_node.schema.tasks import ForecastRange
 from node.core.protocol.jobs import Counts
 from node.core.task_view import TaskReader
 from sharding.ids import parse
@@ -84,7 +84,10 @@ def test_a_run_has_a_predicted_end_and_then_is_late() -> None:
     feed.begin(1)
     task = feed.reader().task()
     assert task.forecast is not None
-    assert (task.forecast.records, task.forecast.ends_in) == (Band(1000, 1000, 1000), Band(1, 1, 1))
+    assert (task.forecast.records, task.forecast.ends_in) == (
+        ForecastRange(1000, 1000, 1000),
+        ForecastRange(1, 1, 1),
+    )
     assert (task.run and task.run.eta_s, task.lag_s, task.late_s) == (1, 31, None)
     feed.desk.step(100, pace=1)
     assert feed.reader().task().late_s

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import asdict, replace
 
-from collect_node.schema.alerts import AlertExample, AlertGroup, AlertStatus, Delivery, Silence
+from collect_node.schema.alerts import AlertDelivery, AlertExample, AlertGroup, AlertStatus, Silence
 from node.error_summary import common_part
 from node.services.alerts import lifecycle
 from node.services.alerts.log import AlertEntry
@@ -56,7 +56,7 @@ def test_when_the_next_message_is_due(
     alert: dict[str, Any], last: dict[str, Any], due_after: int | None
 ) -> None:
     status = AlertStatus(**asdict(lifecycle.present(None, GROUP, now=at(0), wait=0)) | alert, summary="")
-    sent = replace(Delivery(since=at(0), state="firing", count=1, at=at(0), outcome="sent"), **last)
+    sent = replace(AlertDelivery(since=at(0), state="firing", count=1, at=at(0), outcome="sent"), **last)
     times = (s for s in range(2000) if lifecycle.due(status, sent, now=at(s), interval=100, repeat=1000))
     assert next(times, None) == due_after
 
