@@ -2,6 +2,9 @@
 
 from collections.abc import Sequence
 from http import HTTPStatus
+from typing import Any, Self
+
+import msgspec
 
 from collect_node.schema.tasks import Problem, ProblemItem
 
@@ -13,6 +16,15 @@ class Refused(Exception):
         super().__init__(problem.detail)
         self.problem = problem
         self.retry_after = retry_after
+
+    def to_wire(self) -> dict[str, Any]:
+        """Return the form in which a refusal is sent to another node or to a worker."""
+        return {"problem": self.problem, "retry_after": self.retry_after}
+
+    @classmethod
+    def from_wire(cls, value: dict[str, Any]) -> Self:
+        """Rebuild a refusal that was sent as `to_wire`."""
+        return cls(msgspec.convert(value["problem"], Problem), retry_after=value.get("retry_after"))
 
 
 PREFIX = "urn:collect-node:problem:"
@@ -42,9 +54,16 @@ def problem(
     )
 
 
-def refuse(status: int, kind: str, detail: str, *, errors: Sequence[ProblemItem] = ()) -> Refused:
-    """A `Refused` to raise."""
-    return Refused(problem(status, kind, detail, errors=errors))
+def refuse(
+    status: int,
+    kind: str,
+    detail: str,
+    *,
+    errors: Sequence[ProblemItem] = (),
+    retry_after: float | None = None,
+) -> Refused:
+    """Build a `Refused` to raise. `retry_after`: seconds until a retry makes sense."""
+    return Refused(problem(status, kind, detail, errors=errors), retry_after=retry_after)
 
 
 def invalid(errors: Sequence[ProblemItem], what: str = "the task") -> Refused:

@@ -116,7 +116,7 @@ class Service:
     `routes`: its HTTP operations. `parts`: the objects that its handlers get with `part(request, Type)`.
     `settings`: its keys in the settings of the mesh. It reads their values from `host.settings`.
     `commons`: its kinds of records that all members hold. It gets them from `host.shared`.
-    `calls`: name -> an operation that other nodes may call; the names are part of the wire format.
+    `calls`: the handlers of the calls that it answers, from `node.calls.find_handlers`.
     `guards`: may refuse any HTTP request. `witnesses`: see each answer. `checks`: may refuse a submit.
     """
 

@@ -21,7 +21,7 @@ IMPURE = {
 
 ROOMS = (
     "collect_node", "gossip", "sharding", "state", "plugins",
-    "node.clock", "node.address", "node.error_summary", "node.problems", "node.files", "node.tuning",
+    "node.clock", "node.address", "node.error_summary", "node.problems", "node.calls", "node.files", "node.tuning",
     "node.spec", "node.config", "node.security", "node.transport", "node.membership", "node.core",
     "node.backup", "node.execution", "node.runtime", "node.api", "node.service", "node.services",
     "tui", "node.check", "node.cli", "node.app", "node.__main__",

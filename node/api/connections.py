@@ -82,9 +82,12 @@ class Body:
 
 def _full() -> Refused:
     # Do not build this where it is raised: a local there would form a cycle with the traceback and keep the body alive.
-    refused = refuse(503, "busy", "too many large bodies are arriving at once: send this one again")
-    refused.retry_after = RETRY_AFTER
-    return refused
+    return refuse(
+        503,
+        "busy",
+        "too many large bodies are arriving at once: send this one again",
+        retry_after=RETRY_AFTER,
+    )
 
 
 CONNECTIONS = web.AppKey("connections", ConnectionLimits)

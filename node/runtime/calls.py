@@ -1,4 +1,4 @@
-"""Requests between nodes: which node to ask, and how.
+"""Carries the calls of `node.calls` between nodes, and decides which node to ask.
 
 A write goes to the home region of its slot. It goes to the copy in another region only while no node of the home region
 is alive. A read is answered in the caller's region if that has a copy, which may be some seconds old.
@@ -8,16 +8,17 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any, TypeVar, overload
 
 import msgspec
 from structlog import get_logger
 
-from collect_node.schema.tasks import Problem
 from gossip.identity import NodeId
 from gossip.member import State
+from node.calls import Call, CallHandler
 from node.core.machine import Core
-from node.core.protocol.messages import Answer, Call
+from node.core.protocol import messages
+from node.core.protocol.messages import Answer
 from node.problems import Refused, refuse
 from sharding.slots import region_of, slot_in
 
@@ -25,7 +26,7 @@ log = get_logger(__name__)
 
 T = TypeVar("T")
 
-Operation = Callable[[dict[str, Any]], Awaitable[Any]]
+Operation = Callable[[dict[str, Any]], Awaitable[Any]] | CallHandler
 
 
 class NoAnswer(Exception):
@@ -33,9 +34,9 @@ class NoAnswer(Exception):
 
 
 class Rpc:
-    """Calls operations of other nodes, and answers their calls. `send(to, message)`: False if it was not queued."""
+    """Sends calls to other nodes, and answers their calls. `send(to, message)`: False if it was not queued."""
 
-    def __init__(self, me: NodeId, send: Callable[[NodeId, Call | Answer], bool]) -> None:
+    def __init__(self, me: NodeId, send: Callable[[NodeId, messages.Call | Answer], bool]) -> None:
         self.me = me
         self._send = send
         self._operations: Mapping[str, Operation] = {}
@@ -45,20 +46,64 @@ class Rpc:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def serve(self, operations: Mapping[str, Operation]) -> None:
-        """Answer these operations from now on. Calls that arrived before are answered now."""
+        """Answer these calls from now on. Calls that arrived before are answered now."""
         self._operations = operations
         self._serving.set()
 
-    async def call(self, to: NodeId, operation: str, arguments: dict[str, Any], *, timeout: float) -> Any:  # noqa: ASYNC109
-        """The node's answer; this node answers itself directly. Raises NoAnswer, or the node's Refused."""
+    @overload
+    async def call(self, to: NodeId, call: Call[T], *, timeout: float) -> T: ...  # noqa: ASYNC109
+    @overload
+    async def call(self, to: NodeId, call: str, arguments: dict[str, Any], *, timeout: float) -> Any: ...  # noqa: ASYNC109
+    async def call(self, to: NodeId, call: Any, arguments: Any = None, *, timeout: float) -> Any:  # noqa: ASYNC109
+        """Return the node's answer. This node answers itself directly. Raises NoAnswer, or the node's Refused."""
+        if isinstance(call, str):
+            if to == self.me:
+                return _plain(await self._answer_encoded(call, arguments))
+            return await self._exchange(to, call, arguments, timeout)
         if to == self.me:
-            return await self._operation(operation)(arguments)
+            handler = self._find_handler(call.wire_name)
+            if isinstance(handler, CallHandler):
+                return await handler.answer(call)
+            return msgspec.convert(_plain(await handler(_plain(call))), call.answer_type)
+        answer = await self._exchange(to, call.wire_name, call, timeout)
+        try:
+            return msgspec.convert(answer, call.answer_type)
+        except msgspec.ValidationError as error:
+            raise NoAnswer(f"the answer of node {to} to {call.wire_name} is malformed: {error}") from None
+
+    @overload
+    async def call_here(self, call: Call[T]) -> T: ...
+    @overload
+    async def call_here(self, call: str, arguments: dict[str, Any]) -> Any: ...
+    async def call_here(self, call: Any, arguments: Any = None) -> Any:
+        """Return the answer of this node. While the node starts, wait for the services. Raises Refused."""
+        await self._serving.wait()
+        return await self.call(self.me, call, arguments, timeout=0)
+
+    @overload
+    async def call_all(self, nodes: Iterable[NodeId], call: Call[T]) -> dict[NodeId, T | None]: ...
+    @overload
+    async def call_all(
+        self, nodes: Iterable[NodeId], call: str, arguments: dict[str, Any]
+    ) -> dict[NodeId, Any]: ...
+    async def call_all(self, nodes: Iterable[NodeId], call: Any, arguments: Any = None) -> dict[NodeId, Any]:
+        """Return the answer of each node; None for a node that refuses, or does not answer within a second."""
+
+        async def ask(node: NodeId) -> Any:
+            with contextlib.suppress(NoAnswer, Refused):
+                return await self.call(node, call, arguments, timeout=1.0)
+
+        asked = sorted(nodes)
+        return dict(zip(asked, await asyncio.gather(*map(ask, asked)), strict=True))
+
+    async def _exchange(self, to: NodeId, name: str, arguments: Any, timeout: float) -> Any:  # noqa: ASYNC109
+        """Send a call to another node, and return its answer as plain values."""
         self._next += 1
         number = self._next
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._waiting[number] = (to, future)
         try:
-            if not self._send(to, Call(number, operation, arguments)):
+            if not self._send(to, messages.Call(number, name, arguments)):
                 raise NoAnswer(f"node {to} cannot be reached")
             return await asyncio.wait_for(future, timeout)
         except TimeoutError:
@@ -66,25 +111,9 @@ class Rpc:
         finally:
             self._waiting.pop(number, None)
 
-    async def call_here(self, operation: str, arguments: dict[str, Any]) -> Any:
-        """The answer of this node. While the node starts, it waits for the services. Raises Refused."""
-        await self._serving.wait()
-        return await self._operation(operation)(arguments)
-
-    async def call_all(
-        self, nodes: Iterable[NodeId], operation: str, arguments: dict[str, Any]
-    ) -> dict[NodeId, Any]:
-        """The answer of each node; None for a node that refuses, or does not answer within a second."""
-
-        async def ask(node: NodeId) -> Any:
-            with contextlib.suppress(NoAnswer, Refused):
-                return await self.call(node, operation, arguments, timeout=1.0)
-
-        asked = sorted(nodes)
-        return dict(zip(asked, await asyncio.gather(*map(ask, asked)), strict=True))
-
-    def received(self, sender: NodeId, message: Call | Answer) -> None:
-        if isinstance(message, Call):
+    def received(self, sender: NodeId, message: messages.Call | Answer) -> None:
+        """Start to answer a call, or pass an answer to the caller that waits for it."""
+        if isinstance(message, messages.Call):
             task = asyncio.get_running_loop().create_task(self._carry_out(sender, message))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
@@ -95,34 +124,47 @@ class Rpc:
         if message.ok:
             waiting[1].set_result(message.value)
         else:
-            problem = msgspec.convert(message.value["problem"], Problem)
-            waiting[1].set_exception(Refused(problem, retry_after=message.value.get("retry_after")))
+            waiting[1].set_exception(Refused.from_wire(message.value))
 
-    def _operation(self, name: str) -> Operation:
-        operation = self._operations.get(name)
-        if operation is None:
+    def _find_handler(self, name: str) -> Operation:
+        handler = self._operations.get(name)
+        if handler is None:
             raise refuse(501, "not-known-here", f"this node does not know the operation {name}")
-        return operation
+        return handler
 
-    async def _carry_out(self, sender: NodeId, call: Call) -> None:
+    async def _answer_encoded(self, name: str, arguments: dict[str, Any]) -> Any:
+        """Answer a call that arrived as plain values. Raises Refused, also if the call is malformed."""
+        handler = self._find_handler(name)
+        if not isinstance(handler, CallHandler):
+            return await handler(arguments)
+        try:
+            call = msgspec.convert(arguments, handler.call_type)
+        except msgspec.ValidationError as error:
+            raise refuse(400, "malformed-call", f"the call {name} is malformed: {error}") from None
+        return await handler.answer(call)
+
+    async def _carry_out(self, sender: NodeId, message: messages.Call) -> None:
         await self._serving.wait()
         try:
-            answer = Answer(call.id, True, await self._operation(call.operation)(call.arguments))
-        except Refused as refused:
-            problem = msgspec.to_builtins(refused.problem)
-            answer = Answer(call.id, False, {"problem": problem, "retry_after": refused.retry_after})
-        except Exception as error:
-            log.exception("a call failed", operation=call.operation, sender=sender)
-            problem = msgspec.to_builtins(
-                refuse(500, "internal", f"node failed: {type(error).__name__}").problem
+            answer = Answer(
+                message.id, True, await self._answer_encoded(message.operation, message.arguments)
             )
-            answer = Answer(call.id, False, {"problem": problem, "retry_after": None})
+        except Refused as refused:
+            answer = Answer(message.id, False, refused.to_wire())
+        except Exception as error:
+            log.exception("a call failed", operation=message.operation, sender=sender)
+            failure = refuse(500, "internal", f"node failed: {type(error).__name__}")
+            answer = Answer(message.id, False, failure.to_wire())
         self._send(sender, answer)
 
     async def close(self) -> None:
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+def _plain(value: Any) -> Any:
+    return msgspec.to_builtins(value, builtin_types=(bytes,))
 
 
 @asynccontextmanager

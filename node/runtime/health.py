@@ -368,9 +368,9 @@ class NodeHealth:
         if obstacle is not None:
             name = self._config.node.name
             remedy = "free some space, or ask another node"
-            refused = refuse(507, "disk-full", f"node {name} takes nothing new: {obstacle}; {remedy}")
-            refused.retry_after = 5.0
-            raise refused
+            raise refuse(
+                507, "disk-full", f"node {name} takes nothing new: {obstacle}; {remedy}", retry_after=5.0
+            )
 
 
 @functools.lru_cache(maxsize=1)

@@ -123,9 +123,7 @@ class Locks:
         holder = result.note or "another holder"
         detail = f"lock {name} is held by {holder}, for at most {result.left:.1f} s if it is not renewed"
         item = ProblemItem(pointer="", message="held", value=holder, remedy="try again when it is free")
-        refused = refuse(409, "locked", detail, errors=[item])
-        refused.retry_after = max(1.0, min(result.left, 5.0))
-        return refused
+        return refuse(409, "locked", detail, errors=[item], retry_after=max(1.0, min(result.left, 5.0)))
 
     def _lost(self, name: str, token: int, result: Result) -> Refused:
         now = (
@@ -149,6 +147,4 @@ class Locks:
             detail = f"a lock needs a majority of the replicas of its slot{silent}"
             if not self._core.leases.live.issuperset(result.silent):
                 detail += "; if a node will not return: collect drain NODE --forget"
-        refused = refuse(503, "no-majority", detail)
-        refused.retry_after = 1.0
-        return refused
+        return refuse(503, "no-majority", detail, retry_after=1.0)

@@ -15,9 +15,7 @@ WAIT = 10.0  # seconds for the disk
 async def keep(membership: Membership, act: Callable[[Enrollment], Coroutine[Any, Any, T]]) -> T:
     """Run `act` on that thread and return its result. Raises Refused if this node stops or cannot write to disk."""
     if not membership.alive:
-        stopping = refuse(503, "stopping", "this node is stopping: ask another one")
-        stopping.retry_after = 1.0
-        raise stopping
+        raise refuse(503, "stopping", "this node is stopping: ask another one", retry_after=1.0)
     try:
         async with asyncio.timeout(WAIT):
             return await membership.keep(act)

@@ -174,11 +174,12 @@ class TaskRouter:
     def _require_compared(self) -> None:
         """Raises Refused 503 if this node has just started: a task that it does not know may still exist."""
         if not self._host.health.answers:
-            refused = refuse(
-                503, "comparing", "this node is comparing its state with its peers; ask another one"
+            raise refuse(
+                503,
+                "comparing",
+                "this node is comparing its state with its peers; ask another one",
+                retry_after=1.0,
             )
-            refused.retry_after = 1.0
-            raise refused
 
     async def _id(self, ref: str, tenant: str | None) -> TaskId:
         """Raises Refused 404, 409."""
@@ -504,6 +505,4 @@ def _bad_cursor() -> Refused:
 
 
 def _unanswered(detail: str) -> Refused:
-    refused = refuse(503, "no-replica", detail)
-    refused.retry_after = 1.0
-    return refused
+    return refuse(503, "no-replica", detail, retry_after=1.0)

@@ -47,9 +47,9 @@ class TaskWrites:
 def require_disks(level: int, durability: int | None) -> int:
     """`level`: the number of disks that have a task. Raises Refused if it is 0, or less than `durability`."""
     if level == 0:
-        refused = refuse(507, "disk", "this node could not write its log; nothing was acknowledged")
-        refused.retry_after = 5.0
-        raise refused
+        raise refuse(
+            507, "disk", "this node could not write its log; nothing was acknowledged", retry_after=5.0
+        )
     if durability and level < durability:
         refused = refuse(
             503,

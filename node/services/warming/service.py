@@ -3,9 +3,9 @@
 import asyncio
 import itertools
 from collections.abc import Iterator
-from typing import Any
 
 from gossip.identity import NodeId
+from node.calls import Call, find_handlers, handles
 from node.clock import boottime, wall_ms
 from node.core.protocol.jobs import Job, JobKey
 from node.core.scheduling.task import LiveTask
@@ -20,10 +20,18 @@ MOST = 16
 """Tasks for each search. If more start together, the first ones have loaded the plugins for them."""
 
 
+class WarmUp(Call[None], name="warm"):
+    """Steward -> a node: prepare for a run of this task. Answered at once."""
+
+    task: str
+    tenant: str
+    spec: bytes
+
+
 class Warming(Service):
     def __init__(self, host: Host) -> None:
         super().__init__(host)
-        self.calls = {"warm": self._warm}
+        self.calls = find_handlers(self)
 
     async def run(self) -> None:
         while True:
@@ -38,8 +46,7 @@ class Warming(Service):
                 yield work
 
     async def _tell(self, work: LiveTask) -> None:
-        arguments = {"task": str(work.id), "tenant": work.tenant, "spec": work.effective.raw}
-        await self.host.rpc.call_all(self._nodes(work), "warm", arguments)
+        await self.host.rpc.call_all(self._nodes(work), WarmUp(str(work.id), work.tenant, work.effective.raw))
 
     def _nodes(self, work: LiveTask) -> list[NodeId]:
         """A steward prefers its own node. Shards are placed by a hash, so they mostly run where they ran last."""
@@ -48,9 +55,7 @@ class Warming(Service):
         eligible = core.steward.leasing.eligible(work.needs)
         return [node for node in eligible if node in likely] or eligible[:1]
 
-    async def _warm(self, arguments: dict[str, Any]) -> None:
-        """A steward -> a node. Answered at once."""
-        key = JobKey(arguments["task"], "", "warm")
-        self.host.driver.start_job(
-            Job(key=key, tenant=arguments["tenant"], spec=arguments["spec"], token=NO_TOKEN)
-        )
+    @handles
+    async def _warm_up(self, call: WarmUp) -> None:
+        key = JobKey(call.task, "", "warm")
+        self.host.driver.start_job(Job(key=key, tenant=call.tenant, spec=call.spec, token=NO_TOKEN))

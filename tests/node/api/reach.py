@@ -15,6 +15,7 @@ import typing
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from node.calls import Call
 from node.problems import Refused
 from node.runtime.calls import Operation
 from node.runtime.health import NodeHealth
@@ -91,6 +92,8 @@ class _Walk:
                 yield from _numbers(call.args[0])
             case ast.Name(id=name):
                 function = self.names.get(name)
+                if inspect.isclass(function) and issubclass(function, Call):
+                    yield from self._asked(ast.Constant(function.wire_name))
                 if inspect.isfunction(function) and function.__module__.startswith("node."):
                     yield function, None
             case ast.Attribute(attr=name) if name in ASKING:
@@ -104,6 +107,7 @@ class _Walk:
         for part in ast.walk(named):
             operation: Any = self._operations.get(str(part.value)) if isinstance(part, ast.Constant) else None
             if operation is not None:
+                operation = getattr(operation, "answer", operation)
                 yield operation.__func__, type(operation.__self__)
 
     def _method(self, node: ast.Attribute) -> Iterator[Known]:
