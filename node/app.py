@@ -281,7 +281,7 @@ class App:
     async def _serve(self, host: Host, web: Web) -> None:
         make_services(self._services, host)
         app = create_app(
-            [route for service in host.services for route in service.routes],
+            [route for service in host.services for route in service.list_routes()],
             [part for service in host.services for part in service.parts],
             node_id=self.me,
             version=self.version,

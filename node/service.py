@@ -16,7 +16,7 @@ from structlog import get_logger
 
 from collect_node.schema.cluster import Concern
 from node.api.app import Guard, Witness
-from node.api.route import Route
+from node.api.route import Route, find_routes
 from node.config.config import Config
 from node.config.setting import Setting
 from node.core.machine import Core
@@ -113,13 +113,16 @@ class Host:
 class Service:
     """A capability. Every part is optional.
 
-    `routes`: its HTTP operations. `parts`: the objects that its handlers get with `part(request, Type)`.
+    Its methods with `@get`, `@post` and so on are HTTP operations; `tag` is their group in /openapi.json.
+    `route_owners`: further objects with such methods.
     `settings`: its keys in the settings of the mesh. It reads their values from `host.settings`.
     `commons`: its kinds of records that all members hold. It gets them from `host.shared`.
     `calls`: the handlers of the calls that it answers, from `node.calls.find_handlers`.
     `guards`: may refuse any HTTP request. `witnesses`: see each answer. `checks`: may refuse a submit.
     """
 
+    tag: ClassVar[str]
+    route_owners: Sequence[object] = ()
     routes: ClassVar[Sequence[Route]] = ()
     settings: ClassVar[Sequence[Setting[Any]]] = ()
     commons: ClassVar[Sequence[type[Commons[Any]]]] = ()
@@ -131,6 +134,13 @@ class Service:
 
     def __init__(self, host: Host) -> None:
         self.host = host
+
+    def list_routes(self) -> list[Route]:
+        """List the HTTP operations of the service and of its `route_owners`."""
+        return [
+            *self.routes,
+            *(route for owner in (self, *self.route_owners) for route in find_routes(owner)),
+        ]
 
     async def metrics(self) -> Iterable[Metric]:
         """This service's metrics for `GET /metrics`."""

@@ -5,11 +5,14 @@ access.py        access tokens; refuses requests that a role does not allow
 auth.py          the API token; refuses requests without a token
 certificate.py   the certificate, read again when it is renewed
 connections.py   limits on client connections and request bodies
+context.py       the sender of a request, and what the server knows about itself
 openapi.py       /openapi.json, made from the routes
-request.py       reads and checks bodies and parameters
+request.py       reads and checks bodies; parameters that many routes share
 response.py      JSON, lines and streams as answers
-route.py         one operation: how it is reached and documented
+route.py         `@get`, `@post` and the other decorators that declare an operation
 server.py        binds and serves
+sessions.py      the sessions of browsers
+signature.py     reads a method's arguments from the request
 
 The order of imports between folders is in tests/test_architecture.py.
 """

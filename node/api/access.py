@@ -11,7 +11,8 @@ from typing import Any
 from aiohttp import web
 
 from collect_node.schema.access import ROLES
-from node.api.route import Caller, Route, own_tenant
+from node.api.context import Caller
+from node.api.route import Route, own_tenant
 from node.problems import Refused, refuse
 from node.security.access_tokens import PREFIX, AccessTokens, is_damaged, verifier_of
 

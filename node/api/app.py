@@ -13,10 +13,11 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from collect_node.schema.tasks import Problem
-from node.api import openapi
 from node.api.connections import CONNECTIONS, ConnectionLimits
-from node.api.response import ENCODER
-from node.api.route import CONTEXT, PROBLEM, REQUEST_ID, ROUTES, Context, Route
+from node.api.context import CONTEXT, REQUEST_ID, Context
+from node.api.openapi import OpenApiRoutes
+from node.api.response import ENCODER, PROBLEM
+from node.api.route import PARTS, ROUTES, Route
 from node.api.sessions import SESSIONS, Sessions
 from node.problems import Refused, problem
 
@@ -139,21 +140,18 @@ def create_app(
 
     Raises ValueError if two routes have the same method and path.
     """
-    ordered = sorted(
-        (*routes, *openapi.ROUTES), key=lambda route: "{" in route.path
-    )  # literal paths match first
+    ordered = OpenApiRoutes(routes, version).routes
     doubles = [at for at, count in Counter((r.method, r.path) for r in ordered).items() if count > 1]
     if doubles:
         raise ValueError(f"two operations share {' '.join(doubles[0])}")
-    context = Context(
-        node_id=node_id, version=version, routes=tuple(ordered), parts={type(each): each for each in parts}
-    )
+    context = Context(node_id=node_id)
     app = web.Application(middlewares=[problem_middleware(guards, witnesses)], client_max_size=MAX_BODY)
     app[CONTEXT], app[CONNECTIONS], app[SESSIONS] = context, ConnectionLimits(), Sessions()
+    app[PARTS] = {type(each): each for each in parts}
     app.on_response_prepare.append(name_answer)
     app.on_shutdown.append(_close)
     app[ROUTES] = {
-        app.router.add_route(method, route.path, route.handler): route
+        app.router.add_route(method, route.path, route.answer_request): route
         for route in ordered
         for method in ((route.method, "HEAD") if route.method == "GET" else (route.method,))
     }

@@ -21,7 +21,8 @@ from aiohttp import web
 from collect_node.schema.access import ROLES
 from node.address import host_of, is_loopback
 from node.api.access import TokenBearers, require_role, require_scope
-from node.api.route import CALLER, Caller, route_of
+from node.api.context import CALLER, Caller
+from node.api.route import route_of
 from node.api.sessions import SESSIONS
 from node.clock import boottime
 from node.problems import Refused, refuse

@@ -2,17 +2,16 @@
 
 import functools
 import inspect
-import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from http import HTTPStatus
 from typing import Any
 
 import msgspec
-from aiohttp import web
 
 from collect_node.schema.tasks import Problem
-from node.api.response import json_answer
-from node.api.route import CONTEXT, JSON, NDJSON, PROBLEM, Parameter, Route
+from node.api.response import NDJSON, PROBLEM
+from node.api.route import BODIED, PATH_VARIABLE, Route, find_routes, get
+from node.api.signature import Param
 
 COMMON_PROBLEMS = (400, 401, 500)
 """Error statuses that any operation except the probes can return."""
@@ -22,17 +21,26 @@ SECURITY = {
     "description": "The API token, or an access token. An operation names the lowest role that it needs: viewer, "
     "operator or admin. The API token has the role admin.",
 }
-BODIED = frozenset({"POST", "PUT", "PATCH"})
 BODY_PROBLEMS = (408, 413)
 """Further statuses for an operation with a body: too slow, too large."""
 
-_VARIABLE = re.compile(r"\{(\w+)(?::([^}]*))?\}")
 _REF = "#/components/schemas/{name}"
 
 
-async def openapi(request: web.Request) -> web.Response:
-    context = request.app[CONTEXT]
-    return json_answer(describe(context.routes, context.version))
+class OpenApiRoutes:
+    """Serves the description of `routes`, to which it adds its own route."""
+
+    tag = "probes"
+
+    def __init__(self, routes: Iterable[Route], version: str) -> None:
+        # Literal paths come first, so that they match before paths with variables.
+        self.routes = tuple(sorted((*routes, *find_routes(self)), key=lambda route: "{" in route.path))
+        self._version = version
+
+    @get("/openapi.json", role="viewer", scope="shared", strict=False)
+    async def read_openapi(self) -> dict[str, Any]:
+        """Get this description of the API."""
+        return describe(self.routes, self._version)
 
 
 @functools.lru_cache(maxsize=2)
@@ -76,7 +84,7 @@ def _shapes(routes: Sequence[Route]) -> list[Any]:
 
 def _path(route: Route) -> str:
     """The path in OpenAPI's form. A variable with only one possible value is replaced by that value."""
-    return _VARIABLE.sub(lambda match: match[2] or "{" + match[1] + "}", route.path)
+    return PATH_VARIABLE.sub(lambda match: match[2] or "{" + match[1] + "}", route.path)
 
 
 def _operation(route: Route, known: dict[str, Any]) -> dict[str, Any]:
@@ -89,7 +97,7 @@ def _operation(route: Route, known: dict[str, Any]) -> dict[str, Any]:
         "security": [] if route.open else [{"token": [route.role]}],
         "x-scope": "shared" if route.open else route.scope,
     }
-    doc = inspect.getdoc(route.handler)
+    doc = route.signature.description if route.signature else inspect.getdoc(route.handler)
     if doc:
         operation["description"] = doc
     if route.body is not None:
@@ -100,7 +108,7 @@ def _operation(route: Route, known: dict[str, Any]) -> dict[str, Any]:
 
 def _parameters(route: Route, known: dict[str, Any]) -> list[dict[str, Any]]:
     described_at_route = {parameter.name for parameter in route.parameters if parameter.where == "path"}
-    variables = [match[1] for match in _VARIABLE.finditer(route.path) if match[2] is None]
+    variables = [match[1] for match in PATH_VARIABLE.finditer(route.path) if match[2] is None]
     described = [
         {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
         for name in variables
@@ -109,13 +117,13 @@ def _parameters(route: Route, known: dict[str, Any]) -> list[dict[str, Any]]:
     return described + [_parameter(parameter, known) for parameter in route.parameters]
 
 
-def _parameter(parameter: Parameter, known: dict[str, Any]) -> dict[str, Any]:
+def _parameter(parameter: Param, known: dict[str, Any]) -> dict[str, Any]:
     return {
         "name": parameter.name,
         "in": parameter.where,
         "required": parameter.required,
-        "description": parameter.about,
         "schema": known[repr(parameter.shape)],
+        **({"description": parameter.about} if parameter.about else {}),
     }
 
 
@@ -155,19 +163,3 @@ def _content(route: Route, shape: Any, known: dict[str, Any]) -> dict[str, Any]:
 
 def _meaning(status: int) -> str:
     return HTTPStatus(status).phrase
-
-
-ROUTES = (
-    Route(
-        method="GET",
-        path="/openapi.json",
-        handler=openapi,
-        name="read_openapi",
-        about="This description.",
-        tag="probes",
-        role="viewer",
-        scope="shared",
-        answers={200: dict[str, Any]},
-        answer_media=(JSON,),
-    ),
-)

@@ -12,9 +12,11 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from collect_node.schema.spec import Limits, Retry, Seconds
+from collect_node.schema.spec import Limits, Name, Retry, Seconds
 from node.api.connections import CONNECTIONS, FREE
-from node.api.route import TOML, own_tenant
+from node.api.context import Caller, get_caller
+from node.api.response import TOML
+from node.api.signature import From, Param
 from node.problems import bad_parameter, invalid, refuse
 from node.spec.check import convert_fields, parse_json
 from node.spec.model import Section
@@ -150,7 +152,73 @@ def ref_of(request: web.Request) -> str:
 
 def tenant_of(request: web.Request) -> str | None:
     """The tenant that the request is limited to, by its token or by its parameter. None: all tenants."""
-    return own_tenant(request) or request.query.get("tenant")
+    return get_caller(request).tenant or request.query.get("tenant")
+
+
+_REVISION = Param(
+    "The revision (ETag) that you expect. If the current one differs, the change is refused.",
+    name="If-Match",
+    where="header",
+    shape=Annotated[str, Meta(pattern=r'^(\*|(W/)?"[0-9]{1,19}")$')],
+)
+_IDEMPOTENCY_KEY = Param(
+    "Identifies this request, so that repeating it through any node has no further effect. Reusing the key for "
+    "another request is refused (409). If two nodes accept different requests with one key at the same moment, one "
+    "wins, and the task's `warnings` report the other.",
+    name="Idempotency-Key",
+    where="header",
+    error="must be 1 to 128 visible ASCII characters",
+)
+NAME_ERROR = "is 1 to 63 of a-z, 0-9 and -"
+
+GivenKey = Annotated[str | None, Meta(pattern=r"^[!-~]{1,128}$"), _IDEMPOTENCY_KEY]
+"""The Idempotency-Key that the client sent. Give the argument the default None."""
+NameParam = Annotated[Name, Param(error=NAME_ERROR)]
+"""A parameter that holds the name of a tenant, or a name of the same form."""
+PageSize = Annotated[int, Meta(ge=1, le=MAX_LIMIT), Param("The maximum number of items in the answer.")]
+PathId = Annotated[str, Param(name="id")]
+"""The variable `{id}` of the path, for an argument with a better name."""
+
+
+def _parse_revision(etag: Annotated[str, _REVISION] = "*") -> int | None:
+    text = etag.strip().removeprefix("W/").strip('"')
+    if text == "*":
+        return None
+    if not (text.isascii() and text.isdigit() and len(text) < 20):
+        raise bad_parameter("If-Match", "must be the ETag of an earlier answer", value=text[:64])
+    return int(text)
+
+
+def _ensure_key(key: GivenKey = None) -> str:
+    return key or uuid.uuid4().hex
+
+
+def _select_tenant(caller: Caller, tenant: str | None = None) -> str | None:
+    """Select the tenant that the request is limited to.
+
+    Args:
+        tenant: Limit the request to this tenant. A tenant's token is always limited to its own tenant.
+    """
+    return caller.tenant or tenant
+
+
+def _select_owner(caller: Caller, tenant: NameParam = "default") -> str:
+    """Select the tenant that owns what the path names.
+
+    Args:
+        tenant: The tenant that owns it. Each tenant has its own names.
+    """
+    return caller.tenant or tenant
+
+
+IfMatch = Annotated[int | None, From(_parse_revision)]
+"""The revision in If-Match; None if the header is absent or "*"."""
+IdempotencyKey = Annotated[str, From(_ensure_key)]
+"""The request's Idempotency-Key, or a new one if the client sent none."""
+TenantFilter = Annotated[str | None, From(_select_tenant)]
+"""The tenant of the token, or else the parameter `tenant`. None: all tenants."""
+OwningTenant = Annotated[str, From(_select_owner)]
+"""The tenant of the token, or else the parameter `tenant`, or else "default"."""
 
 
 class PatchBody(Section):

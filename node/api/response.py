@@ -2,17 +2,34 @@
 
 import logging
 from collections.abc import AsyncIterator, Iterable
-from typing import Any
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 from aiohttp import web
 
 from collect_node.schema.tasks import Task
-from node.api.route import JSON, NDJSON, REQUEST_ID
+from node.api.context import REQUEST_ID
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
+JSON = "application/json"
+NDJSON = "application/x-ndjson"
+TOML = "application/toml"
+EVENTS = "text/event-stream"
+BYTES = "application/octet-stream"
+PROBLEM = "application/problem+json"
+
 ENCODER = msgspec.json.Encoder()
+
+
+class Reply(NamedTuple, Generic[T]):
+    """A route's JSON answer with extra headers, or with a status other than the route's usual one."""
+
+    value: T
+    headers: dict[str, str] | None = None
+    status: int | None = None
 
 
 def json_answer(value: Any, *, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:

@@ -1,132 +1,237 @@
-"""Describes one API operation: how it is reached and documented. Also holds the context available to handlers."""
+"""Declares the operations of the API: `@get`, `@post`, `@put`, `@patch` and `@delete` turn a method into a route.
 
-import asyncio
+The method's name is the operation's id, and its docstring is the description. `node.api.signature` explains the
+arguments. The method returns a value that is sent as JSON, a `Reply` to add headers, or a response of aiohttp.
+"""
+
 import dataclasses
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar, cast
+import functools
+import inspect
+import re
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from typing import Annotated, Any, Literal, Protocol, TypedDict, TypeVar, Unpack, cast, get_args, get_origin
 
+import msgspec
 from aiohttp import web
-from msgspec import Meta
 
 from collect_node.schema.access import Role
+from node.api.context import get_caller
+from node.api.request import Nothing, check_parameters, read_table
+from node.api.response import JSON, NDJSON, Reply, json_answer, list_answer
+from node.api.signature import Param, RequestSignature
 
-T = TypeVar("T")
+Endpoint = Callable[..., Awaitable[Any]]
+E = TypeVar("E", bound=Endpoint)
+Scope = Literal["mesh", "tenant", "shared"]
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-JSON = "application/json"
-NDJSON = "application/x-ndjson"
-TOML = "application/toml"
-EVENTS = "text/event-stream"
-BYTES = "application/octet-stream"
-PROBLEM = "application/problem+json"
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Parameter:
-    """A query parameter, a header, or a part of the path. `shape`: its type, for the schema."""
-
-    name: str
-    about: str
-    shape: Any = str
-    where: str = "query"
-    required: bool = False
+BODIED = frozenset({"POST", "PUT", "PATCH"})
+PATH_VARIABLE = re.compile(r"\{(\w+)(?::([^}]*))?\}")
+_ACTIONS = re.compile(r"(?<=\{action:)[^}]*")
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class Route:
-    """`path`: aiohttp's form. `body`: the type of the request body, or None. `media`: its media types.
-    `answers`: status -> type of the answer. `answer_media`: the media types of the answers.
-    `problems`: the statuses of its own refusals. The OpenAPI document adds those common to all operations.
-    `role`: the lowest role allowed. A route without one is for admins only, and fails a test.
-    `scope`: what a tenant's token gets. "mesh": a refusal. "tenant": its own part, because the handler filters by
-    `tenant_of(request)`. "shared": the same as everyone, because the answer reveals nothing about any tenant.
+class RouteOptions(TypedDict, total=False):
+    """The keywords of the decorators.
+
+    Attributes:
+        role: The lowest role that may use the route. Every route that is not `open` must name one.
+        scope: What a tenant's token gets. "mesh", the default: a refusal. "tenant": its own part, because the method
+            filters by tenant. "shared": the same as everyone, because the answer reveals nothing about any tenant.
+        open: The route needs no token.
+        problems: The statuses of the method's own refusals. Those of parameters, bodies and tokens are added.
+        status: The status of a successful answer; by default 200.
+        answers: Status -> type of the answer, if the return type does not say it.
+        answer_media: The media types of the answer. With NDJSON among them, a list is sent as lines on request.
+        body: The type of a body that the method reads from the request itself.
+        body_required: By default, a body is described as required unless all its fields have defaults.
+        media: The media types of the body.
+        name: The operation's id, if it is not the method's name.
+        tag: The operation's group in /openapi.json; by default the attribute `tag` of the class.
+        strict: False to ignore unknown query parameters.
     """
+
+    role: Role
+    scope: Scope
+    open: bool
+    problems: tuple[int, ...]
+    status: int
+    answers: dict[int, Any]
+    answer_media: tuple[str, ...]
+    body: Any
+    body_required: bool
+    media: tuple[str, ...]
+    name: str
+    tag: str
+    strict: bool
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
+class Route:
+    """One operation. `RouteOptions` explains the fields. `parsed_body`: the struct that is read before the call."""
 
     method: str
     path: str
-    handler: Handler
+    handler: Endpoint
+    signature: RequestSignature | None = None
     name: str
     about: str
-    tag: str
-    parameters: tuple[Parameter, ...] = ()
+    tag: str = ""
+    parameters: tuple[Param, ...] = ()
     body: Any = None
+    parsed_body: Any = None
     body_required: bool = True
     media: tuple[str, ...] = (JSON,)
+    status: int = 200
     answers: dict[int, Any]
     answer_media: tuple[str, ...] = (JSON,)
     problems: tuple[int, ...] = ()
     role: Role | None = None
-    scope: Literal["mesh", "tenant", "shared"] = "mesh"
+    scope: Scope = "mesh"
     open: bool = False
+    strict: bool = True
+
+    async def answer_request(self, request: web.Request) -> web.StreamResponse:
+        """Read the arguments, call the method, and encode its result."""
+        if self.signature is None:
+            return cast("web.StreamResponse", await self.handler(request))
+        if request.query and self.strict:
+            check_parameters(request, *(param.name for param in self.parameters if param.where == "query"))
+        arguments = self.signature.read_arguments(request)
+        if self.parsed_body is not None:
+            body, _ = await read_table(request, self.parsed_body)
+            if self.signature.body is not None:
+                arguments["body"] = body
+        result = await self.handler(**arguments)
+        if isinstance(result, web.StreamResponse):
+            return result
+        if isinstance(result, Reply):
+            return json_answer(result.value, status=result.status or self.status, headers=result.headers)
+        if NDJSON in self.answer_media:
+            return list_answer(request, result)
+        return json_answer(result, status=self.status)
+
+
+def declare_route(method: str, path: str, **options: Unpack[RouteOptions]) -> Callable[[E], E]:
+    """Make a decorator that declares a route. A method can have several.
+
+    A path with `{action:pause|resume}` declares one route for each action. The action then replaces `{action}` in
+    `name` and in the summary.
+    """
+
+    def decorate(function: E) -> E:
+        routes = _expand_actions(_build_route(method, path, function, options))
+        vars(function).setdefault("routes", []).extend(routes)
+        return function
+
+    return decorate
+
+
+def _bind_method(method: str) -> "_Decorator":
+    return functools.partial(declare_route, method)
+
+
+class _Decorator(Protocol):
+    def __call__(self, path: str, **options: Unpack[RouteOptions]) -> Callable[[E], E]: ...
+
+
+get, post, put, patch, delete = map(_bind_method, ("GET", "POST", "PUT", "PATCH", "DELETE"))
+
+
+def _build_route(method: str, path: str, function: Endpoint, options: RouteOptions) -> Route:
+    signature = RequestSignature(function, [name for name, _ in PATH_VARIABLE.findall(path)])
+    parsed_body = signature.body
+    if parsed_body is None and method in BODIED and "body" not in options:
+        parsed_body = Nothing
+    body = options.get("body", parsed_body)
+    fields: dict[str, Any] = {
+        "name": function.__name__,
+        "body": body,
+        "body_required": not _has_only_defaults(body),
+        "answers": {options.get("status", 200): _derive_answer_type(function)},
+        **options,
+        "problems": (*options.get("problems", ()), *([422] if parsed_body else [])),
+    }
+    return Route(
+        method=method,
+        path=path,
+        handler=function,
+        signature=signature,
+        about=signature.summary,
+        parameters=tuple({(param.where, param.name): param for param in signature.list_params()}.values()),
+        parsed_body=parsed_body,
+        **fields,
+    )
+
+
+def _has_only_defaults(body: Any) -> bool:
+    is_struct = isinstance(body, type) and issubclass(body, msgspec.Struct)
+    return is_struct and not any(field.required for field in msgspec.structs.fields(body))
+
+
+def _derive_answer_type(function: Endpoint) -> Any:
+    """Derive the answer's type for /openapi.json from the return type. A response of aiohttp is described as text."""
+    returned = function.__annotations__["return"]
+    if returned in (web.Response, web.StreamResponse):
+        return str
+    origin: object = get_origin(returned)
+    return get_args(returned)[0] if origin is Reply else returned
+
+
+def _expand_actions(route: Route) -> list[Route]:
+    actions = _ACTIONS.search(route.path)
+    if actions is None:
+        return [route]
+    return [
+        dataclasses.replace(
+            route,
+            path=_ACTIONS.sub(action, route.path),
+            name=route.name.format(action=action),
+            about=route.about.replace("{action}", action),
+            parameters=tuple(param for param in route.parameters if param.name != "action"),
+        )
+        for action in actions[0].split("|")
+    ]
+
+
+def find_routes(owner: Any) -> Iterator[Route]:
+    """List the routes of an object, bound to it. Given a class, list them unbound, which is enough to describe them."""
+    for name, function in inspect.getmembers(
+        owner if isinstance(owner, type) else type(owner), inspect.isfunction
+    ):
+        for route in vars(function).get("routes", ()):
+            yield dataclasses.replace(route, handler=getattr(owner, name), tag=route.tag or owner.tag)
+
+
+ROUTES = web.AppKey("routes", dict[web.AbstractRoute, Route])
+
+
+def route_of(request: web.Request) -> Route | None:
+    """Return the request's route, or None if no route matches its path and method."""
+    return request.app[ROUTES].get(request.match_info.route)
+
+
+# ---- routes that are not yet declared by a decorator
+
+T = TypeVar("T")
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+PARTS = web.AppKey("parts", Mapping[type, object])
+
+
+def Parameter(name: str, about: str, shape: Any = str, where: Any = "query", required: bool = False) -> Param:  # noqa: N802, FBT001, FBT002 - replaces a class
+    return Param(about, name, where, shape, required=required)
 
 
 TENANT = Parameter("tenant", "The tenant of a task that is given by its name.")
 IF_MATCH = Parameter(
-    "If-Match",
-    "The revision (ETag) that you expect. If the current one differs, the change is refused.",
-    Annotated[str, Meta(pattern=r'^(\*|(W/)?"[0-9]{1,19}")$')],
-    "header",
+    "If-Match", "The revision.", Annotated[str, msgspec.Meta(pattern=r'^(\*|(W/)?"[0-9]{1,19}")$')], "header"
 )
 KEY = Parameter(
-    "Idempotency-Key",
-    "Identifies this request, so that repeating it through any node has no further effect. Reusing the key for "
-    "another request is refused (409). If two nodes accept different requests with one key at the same moment, one "
-    "wins, and the task's `warnings` report the other.",
-    Annotated[str, Meta(pattern=r"^[!-~]{1,128}$")],
-    "header",
+    "Idempotency-Key", "The key.", Annotated[str, msgspec.Meta(pattern=r"^[!-~]{1,128}$")], "header"
 )
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Context:
-    """`parts`: type -> the object that provides it. `closing`: set when the server stops, so that streams end."""
-
-    node_id: str
-    version: str
-    routes: tuple[Route, ...]
-    parts: Mapping[type, object]
-    closing: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
-
-
-CONTEXT = web.AppKey("context", Context)
-REQUEST_ID = web.RequestKey("request_id", str)
-ROUTES = web.AppKey("routes", dict[web.AbstractRoute, Route])
-
-
-class Caller(NamedTuple):
-    """The sender of a request: its token's name, role and tenant. A token without a tenant acts in all tenants."""
-
-    name: str
-    role: str
-    tenant: str | None = None
-    expires: int = 0
-    """Unix seconds; 0: never."""
-
-
-CALLER = web.RequestKey("caller", Caller)
-"""Missing in a request without a valid token. Only open routes are answered then."""
-
-
-CHANGE = web.RequestKey("change", tuple[Any, Any])
-
-
-def record_change(request: web.Request, before: Any, after: Any) -> None:
-    """Tell the audit log what the request has changed. Give tables or structs without secrets, or None for nothing."""
-    request[CHANGE] = before, after
 
 
 def own_tenant(request: web.Request) -> str | None:
-    """The tenant of the token; None for a token for the whole mesh."""
-    caller = request.get(CALLER)
-    return None if caller is None else caller.tenant
-
-
-def route_of(request: web.Request) -> Route | None:
-    """The request's route, or None if no route matches its path and method."""
-    return request.app[ROUTES].get(request.match_info.route)
+    return get_caller(request).tenant
 
 
 def part(request: web.Request, kind: type[T]) -> T:
-    """The object of this type that a service offers to handlers."""
-    return cast("T", request.app[CONTEXT].parts[kind])
+    return cast("T", request.app[PARTS][kind])

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from aiohttp import web
 
-from node.api.route import CONTEXT
+from node.api.context import CONTEXT
 from node.clock import boottime
 
 HEADER = "X-Collect-Session"

@@ -10,7 +10,7 @@ from node.services.cluster.service import Cluster
 from node.services.doctor.service import Doctor
 from node.services.enrollment.service import EnrollmentService
 from node.services.events.service import Events
-from node.services.locks.service import LockService
+from node.services.locks import LockService
 from node.services.metrics.service import Metrics
 from node.services.mirrors.service import Stores
 from node.services.page.service import Page

@@ -159,7 +159,7 @@ async def serve(host: Host, services: Iterable[type[Service]] = SERVICES) -> Asy
     for service in host.services:
         background.run(service.run())
     app = create_app(
-        [route for service in host.services for route in service.routes],
+        [route for service in host.services for route in service.list_routes()],
         [part for service in host.services for part in service.parts],
         node_id=host.core.me, version=host.version,
     )  # fmt: skip

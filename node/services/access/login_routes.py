@@ -6,9 +6,10 @@ from aiohttp import web
 
 from collect_node.schema.access import CreatedAccessToken, LoginCode, LoginOffer, LoginStart
 from collect_node.schema.tasks import Problem
+from node.api.context import CALLER, Caller
 from node.api.request import check_parameters, read_table
 from node.api.response import json_answer
-from node.api.route import CALLER, Caller, Parameter, Route, part
+from node.api.route import Parameter, Route, part
 from node.runtime.settings import MeshSettings
 from node.services.access.oidc import PROVIDER, Oidc
 from node.services.access.tokens import Tokens

@@ -8,9 +8,10 @@ from msgspec import Meta
 from collect_node.schema.access import AccessToken, CreatedAccessToken, Role
 from collect_node.schema.spec import Name
 from node.api.auth import OWNER
+from node.api.context import CALLER, record_change
 from node.api.request import check_parameters, read_table
 from node.api.response import json_answer
-from node.api.route import CALLER, Route, own_tenant, part, record_change
+from node.api.route import Route, own_tenant, part
 from node.problems import invalid
 from node.security.access_tokens import NAME
 from node.services.access.tokens import Tokens

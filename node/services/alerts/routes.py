@@ -15,9 +15,10 @@ from collect_node.schema.alerts import (
     ReceiverTest,
     Silence,
 )
+from node.api.context import CALLER, record_change
 from node.api.request import Nothing, check_parameters, idempotency_key, read_table, tenant_of
 from node.api.response import json_answer
-from node.api.route import CALLER, KEY, Parameter, Route, own_tenant, part, record_change
+from node.api.route import KEY, Parameter, Route, own_tenant, part
 from node.problems import refuse
 from node.services.alerts.lifecycle import resolved
 from node.services.alerts.steward import AlertSteward

@@ -15,7 +15,8 @@ from aiohttp import web
 from structlog import get_logger
 
 from collect_node.schema.access import AuditEntry
-from node.api.route import CALLER, CHANGE, route_of
+from node.api.context import CALLER, CHANGE
+from node.api.route import route_of
 from node.clock import boottime, wall_ms
 from node.core.task_view import instant
 from node.services.audit.chain import Chain, Changed

@@ -8,8 +8,8 @@ from msgspec import Meta
 
 from collect_node.schema.access import AuditCheck, AuditPage
 from node.api.request import MAX_LIMIT, check_parameters, parameter_flag, parameter_int, tenant_of
-from node.api.response import json_answer, list_answer
-from node.api.route import JSON, NDJSON, Parameter, Route, part
+from node.api.response import JSON, NDJSON, json_answer, list_answer
+from node.api.route import Parameter, Route, part
 from node.clock import wall_ms
 from node.core.task_view import instant
 from node.problems import bad_parameter

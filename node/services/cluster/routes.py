@@ -7,9 +7,10 @@ import asyncio
 from aiohttp import web
 
 from collect_node.schema.cluster import Cluster, Health, MeshHealth, MeshOverview, Node
+from node.api.context import CALLER
 from node.api.request import DrainBody, Nothing, check_parameters, read_table
-from node.api.response import json_answer, list_answer
-from node.api.route import CALLER, JSON, NDJSON, Route, own_tenant, part
+from node.api.response import JSON, NDJSON, json_answer, list_answer
+from node.api.route import Route, own_tenant, part
 from node.runtime.health import NodeHealth
 from node.services.cluster.nodes import Nodes
 from node.services.cluster.tenant_view import TenantView

@@ -14,8 +14,10 @@ from typing import Any, Literal
 from aiohttp import web
 
 from collect_node.client.sse import HEARTBEAT, encode_frame, frame_of
+from node.api.context import CONTEXT
 from node.api.request import check_parameters
-from node.api.route import CONTEXT, EVENTS, Parameter, Route, own_tenant, part
+from node.api.response import EVENTS
+from node.api.route import Parameter, Route, own_tenant, part
 from node.problems import bad_parameter
 from node.runtime.events import Event
 from node.services.events.events import MeshEvents

@@ -19,7 +19,7 @@ from pamqp.commands import Basic
 from collect_node.plugin import Retryable
 from collect_node.schema.tasks import Problem
 from node.api.app import MAX_BODY
-from node.api.route import JSON, TOML
+from node.api.response import JSON, TOML
 from node.config.stores import StoreConfig
 from node.problems import Refused, refuse
 from node.runtime.calls import at_once

@@ -6,9 +6,10 @@ from aiohttp import web
 from msgspec import Meta
 
 from collect_node.schema.tasks import DeletionReport
+from node.api.context import record_change
 from node.api.request import check_parameters, read_table, tenant_of
 from node.api.response import json_answer
-from node.api.route import Parameter, Route, part, record_change
+from node.api.route import Parameter, Route, part
 from node.services.retention.sweep import Order, Sweeps
 from node.spec.model import Section
 

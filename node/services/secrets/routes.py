@@ -7,9 +7,10 @@ from msgspec import Meta
 
 from collect_node.plugin.hosts import InvalidHost, normalize_host
 from collect_node.schema.access import Secret, SecretChange
+from node.api.context import record_change
 from node.api.request import check_parameters, read_table
 from node.api.response import json_answer
-from node.api.route import Parameter, Route, own_tenant, part, record_change
+from node.api.route import Parameter, Route, own_tenant, part
 from node.execution.secrets import valid_name
 from node.problems import Refused, bad_parameter, invalid, refuse
 from node.services.secrets.mesh_secrets import MeshSecrets

@@ -8,9 +8,10 @@ from aiohttp import web
 from msgspec import Meta
 
 from collect_node.schema.cluster import SettingList, SettingRevision, SettingValue
+from node.api.context import CALLER, record_change
 from node.api.request import check_parameters, if_match, parameter_flag, read_table
 from node.api.response import json_answer
-from node.api.route import CALLER, IF_MATCH, Parameter, Route, part, record_change
+from node.api.route import IF_MATCH, Parameter, Route, part
 from node.runtime.settings import MeshSettings
 from node.services.settings.members import SettingMembers
 from node.services.settings.view import SettingsView

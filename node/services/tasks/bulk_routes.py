@@ -14,8 +14,8 @@ from aiohttp import web
 from collect_node.schema.tasks import BulkSubmitResult, Problem, RejectedLine
 from node.api.connections import CONNECTIONS
 from node.api.request import BODY_TIMEOUT, check_parameters, idempotency_key, parameter_flag, parameter_int
-from node.api.response import json_answer
-from node.api.route import KEY, NDJSON, Parameter, Route, own_tenant, part
+from node.api.response import NDJSON, json_answer
+from node.api.route import KEY, Parameter, Route, own_tenant, part
 from node.problems import Refused, count_errors, problem, refuse
 from node.services.tasks.router import TaskRouter
 from node.services.tasks.routes import DURABILITY

@@ -30,6 +30,7 @@ from collect_node.schema.tasks import (
     TaskExplanation,
     TaskPage,
 )
+from node.api.context import record_change
 from node.api.request import (
     MAX_LIMIT,
     Nothing,
@@ -49,22 +50,19 @@ from node.api.request import (
     ref_of,
     tenant_of,
 )
-from node.api.response import ENCODER, json_answer, list_answer, stream_answer, task_answer, wants_lines
-from node.api.route import (
+from node.api.response import (
     BYTES,
-    IF_MATCH,
+    ENCODER,
     JSON,
-    KEY,
     NDJSON,
-    TENANT,
     TOML,
-    Handler,
-    Parameter,
-    Route,
-    own_tenant,
-    part,
-    record_change,
+    json_answer,
+    list_answer,
+    stream_answer,
+    task_answer,
+    wants_lines,
 )
+from node.api.route import IF_MATCH, KEY, TENANT, Handler, Parameter, Route, own_tenant, part
 from node.problems import Refused, bad_parameter, invalid
 from node.services.tasks.failures import FailureReport
 from node.services.tasks.order import ORDERS, VALUES
@@ -405,9 +403,7 @@ async def _arguments(request: web.Request, action: str) -> dict[str, Any]:
     return given(body, table)
 
 
-def _act_route(
-    path: str, handler: Any, name: str, about: str, answer: Any, *parameters: Parameter
-) -> list[Route]:
+def _act_route(path: str, handler: Any, name: str, about: str, answer: Any, *parameters: Any) -> list[Route]:
     """One operation per action. Only run and retry have arguments."""
     return [
         Route(
@@ -580,7 +576,7 @@ async def export(request: web.Request) -> web.StreamResponse:
 
 
 def _route(
-    name: str, handler: Handler, about: str, answer: Any, *parameters: Parameter, lines: bool = True
+    name: str, handler: Handler, about: str, answer: Any, *parameters: Any, lines: bool = True
 ) -> Route:
     return Route(
         method="GET",

@@ -10,9 +10,10 @@ from aiohttp import web
 
 from collect_node.schema.spec import TaskFile
 from gossip.identity import NodeId
+from node.api.context import record_change
 from node.api.request import check_parameters, decode_task, read_body
-from node.api.response import json_answer
-from node.api.route import JSON, TOML, Route, own_tenant, part, record_change
+from node.api.response import JSON, TOML, json_answer
+from node.api.route import Route, own_tenant, part
 from node.core.scheduling.eligibility import refusals
 from node.core.scheduling.task import needs_of
 from node.execution.trial import WITHIN, Sample, trial_job

@@ -8,9 +8,10 @@ from aiohttp import web
 from collect_node.schema.access import Tenant, TenantPolicy
 from collect_node.schema.spec import Name
 from collect_node.schema.tasks import ProblemItem
+from node.api.context import CALLER, record_change
 from node.api.request import check_parameters, decode_json, read_body
 from node.api.response import json_answer
-from node.api.route import CALLER, Parameter, Route, own_tenant, part, record_change
+from node.api.route import Parameter, Route, own_tenant, part
 from node.problems import bad_parameter, invalid
 from node.services.tenants.tenants import Tenants
 

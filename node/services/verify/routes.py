@@ -6,8 +6,8 @@ from aiohttp import web
 
 from collect_node.schema.tasks import VerifyLine
 from node.api.request import Nothing, check_parameters, parameter_flag, read_table
-from node.api.response import ENCODER, stream_answer
-from node.api.route import NDJSON, Parameter, Route, part
+from node.api.response import ENCODER, NDJSON, stream_answer
+from node.api.route import Parameter, Route, part
 from node.services.verify.verifier import Verifier
 
 

@@ -1,6 +1,7 @@
 """Clients of one real node, and a server with two routes of its own for what concerns HTTP alone."""
 
 import ssl
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -9,18 +10,26 @@ from aiohttp import ClientSession, web
 
 from collect_node.client.client import Client
 from collect_node.schema.tasks import Task
-from node.api import openapi
 from node.api.app import create_app
+from node.api.openapi import OpenApiRoutes
 from node.api.request import read_body
 from node.api.response import json_answer
-from node.api.route import Handler, Route
+from node.api.route import Handler, Route, find_routes
 from node.api.server import HttpServer
 from node.services import SERVICES
 from tests.node.running import RunningNode, node, over
 
 __all__ = ["node"]
 
-ROUTES = (*(route for kind in SERVICES for route in kind.routes), *openapi.ROUTES)
+_CLASSES = [
+    value
+    for name, module in sorted(sys.modules.items())
+    if name.startswith("node.services.")
+    for value in vars(module).values()
+    if isinstance(value, type) and value.__module__ == name
+]
+_OLD = [route for kind in SERVICES for route in kind.routes]
+ROUTES = OpenApiRoutes([*_OLD, *(route for kind in _CLASSES for route in find_routes(kind))], "1").routes
 """Of a whole node."""
 
 

@@ -15,10 +15,14 @@ import typing
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from node.api.request import check_parameters, read_table
+from node.api.route import Route
+from node.api.signature import RequestSignature
 from node.calls import Call
 from node.problems import Refused
 from node.runtime.calls import Operation
 from node.runtime.health import NodeHealth
+from node.service import Host, Service
 from node.services.tasks.write import TaskWrites
 
 HANDED_IN: dict[tuple[type, str], Callable[..., Any]] = {
@@ -32,11 +36,26 @@ Known = tuple[Any, type | None]
 """A function and the class that it is a method of."""
 
 
-def statuses(handler: Callable[..., Any], operations: Mapping[str, Operation]) -> set[int]:
+def _list_entry_points(route: Route) -> Iterator[Known]:
+    """List the route's method, and the functions that read its arguments."""
+    yield route.handler, route.handler.__globals__.get(route.handler.__qualname__.rpartition(".")[0])
+    signatures: list[RequestSignature] = list(route.signature.nested) if route.signature else []
+    for signature in signatures:
+        signatures += signature.nested
+        yield signature.function, None
+    if route.signature and route.strict:
+        yield check_parameters, None
+    if route.parsed_body:
+        yield read_table, None
+
+
+def statuses(handler: Route | Callable[..., Any], operations: Mapping[str, Operation]) -> set[int]:
     """Of all refusals that the handler can reach. `operations`: what nodes ask of each other, by name."""
     found: set[int] = set()
     seen: set[Known] = set()
-    open_: list[Known] = [(handler, None)]
+    open_: list[Known] = (
+        list(_list_entry_points(handler)) if isinstance(handler, Route) else [(handler, None)]
+    )
     while open_:
         known = open_.pop()
         if known not in seen:
@@ -158,7 +177,8 @@ class _Walk:
 @functools.cache
 def attributes(owner: type) -> dict[str, type]:
     """The classes of the attributes that are declared, or that the constructor makes or takes."""
-    found = {name: own for name, kind in _hints(owner).items() if (own := _own(kind)) is not None}
+    found: dict[str, type] = {"host": Host} if issubclass(owner, Service) else {}
+    found |= {name: own for name, kind in _hints(owner).items() if (own := _own(kind)) is not None}
     init = vars(owner).get("__init__")
     if dataclasses.is_dataclass(owner) or not inspect.isfunction(init):
         return found

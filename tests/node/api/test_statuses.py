@@ -11,9 +11,9 @@ from aiohttp import ClientSession
 
 from collect_node.schema.backup import MAX_HISTORY
 from node.api.app import MAX_BODY
-from node.api.openapi import BODIED, BODY_PROBLEMS, COMMON_PROBLEMS, problems_of
+from node.api.openapi import BODY_PROBLEMS, COMMON_PROBLEMS, problems_of
 from node.api.request import read_body
-from node.api.route import Route
+from node.api.route import BODIED, Route
 from tests.node.api.conftest import ROUTES
 from tests.node.api.reach import statuses
 from tests.node.running import RunningNode
@@ -31,7 +31,7 @@ PASSED_ON = {"create_tasks": {429, 503, 507}}
 UNCHECKED = {"read_openapi", "healthz", "readyz", "read_page", "read_page_file"}
 """They look at no parameter."""
 
-Reached = Callable[[Callable[..., Any]], set[int]]
+Reached = Callable[[Route | Callable[..., Any]], set[int]]
 EACH = pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
 
 
@@ -42,19 +42,19 @@ def reached(node: RunningNode) -> Reached:
 
 @EACH
 def test_a_status_that_can_be_is_described(route: Route, reached: Reached) -> None:
-    found = {status for status in reached(route.handler) if (route.name, status) not in NEVER}
+    found = {status for status in reached(route) if (route.name, status) not in NEVER}
     assert found <= problems_of(route) | set(route.answers)
 
 
 @EACH
 def test_a_status_that_is_described_can_be(route: Route, reached: Reached) -> None:
-    assert set(route.problems) <= reached(route.handler) | PASSED_ON.get(route.name, set())
+    assert set(route.problems) <= reached(route) | PASSED_ON.get(route.name, set())
     assert not set(route.problems) & {*COMMON_PROBLEMS, *BODY_PROBLEMS}, "the document adds these"
 
 
 def test_the_walk_finds_what_lies_deep(reached: Reached) -> None:
     assert reached(read_body) == {408}
-    by_name = {route.name: reached(route.handler) for route in ROUTES}
+    by_name = {route.name: reached(route) for route in ROUTES}
     assert 507 in by_name["create_task"], "from the disk, over the service and the node that is asked"
     assert 412 in by_name["pause_tasks"], "from a control of many"
     assert by_name["read_cluster"] == {400}, "a node that does not answer is left out"
@@ -77,3 +77,10 @@ async def test_what_is_wrong_with_any_request_is_described(http: ClientSession, 
         async with http.request(route.method, meant, data=large, headers=json) as response:
             assert response.status == (415 if route.name == "create_tasks" else 413)
             assert response.status in known
+
+
+async def test_the_routes_under_test_are_those_of_a_node(http: ClientSession) -> None:
+    async with http.get("/openapi.json") as response:
+        paths = (await response.json())["paths"]
+    served = {operation["operationId"] for operations in paths.values() for operation in operations.values()}
+    assert served == {route.name for route in ROUTES}
