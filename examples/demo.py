@@ -19,7 +19,7 @@ from typing import Any
 
 from rich.console import Console
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.tasks import TERMINAL, Shard, Task
 from examples.bars import Bars
 from examples.nodes import DemoError, Mesh, Node
@@ -67,7 +67,7 @@ class Demo:
         async with Client([node.url for node in self.mesh.nodes]) as client:
             await self.mesh.ready(client)
             self.step("Submitting two collections of a year of weather, throttled")
-            tasks = {name: await client.submit(spec) for name, spec in SPECS.items()}
+            tasks = {name: await client.submit_task(spec) for name, spec in SPECS.items()}
             for name, task in tasks.items():
                 rows = sum(self.wanted[name].values())
                 self.console.print(f"  {name:14} {task.mode:6} {rows:6,} rows  task {task.id}")
@@ -86,7 +86,7 @@ class Demo:
         killed = False
         with Bars(self.console, {name: rows.total() for name, rows in self.wanted.items()}) as bars:
             while True:
-                now = {name: await client.task(task.id) for name, task in tasks.items()}
+                now = {name: await client.get_task(task.id) for name, task in tasks.items()}
                 written = {name: task.run.records.written if task.run else 0 for name, task in now.items()}
                 ended = all(task.state == "succeeded" for task in now.values())
                 bars.show(written, last=ended)
@@ -127,7 +127,7 @@ class Demo:
         """The name of the node that has the shard now."""
         end = time.monotonic() + 40
         while time.monotonic() < end:
-            for shard in await client.shards(task.id):
+            for shard in await client.list_shards(task.id):
                 if shard.id == orphan.id and shard.node and shard.node not in (victim.id, victim.name):
                     return self.mesh.name_of(shard.node)
             await asyncio.sleep(0.1)
@@ -163,7 +163,7 @@ def is_lost(task: Task) -> bool:
 
 
 async def running(client: Client, tasks: dict[str, Task]) -> list[tuple[str, Shard]]:
-    found = [(name, shard) for name, task in tasks.items() for shard in await client.shards(task.id)]
+    found = [(name, shard) for name, task in tasks.items() for shard in await client.list_shards(task.id)]
     return [(name, shard) for name, shard in found if shard.state == "running" and shard.node]
 
 

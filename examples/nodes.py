@@ -11,7 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from collect_node.client.client import Client
+from collect_node import Client
 
 COMMAND = Path(sys.executable).with_name("collect-node")
 NAMES = ("a", "b", "c")
@@ -29,7 +29,7 @@ class DemoError(Exception):
 async def join_token(url: str, uses: int) -> str:
     """A token of the mesh of this node, with which so many nodes can join."""
     async with Client([url]) as client:
-        return (await client.issue_token(expires="10m", uses=uses)).token
+        return (await client.create_join_token(expires="10m", uses=uses)).token
 
 
 class Node:
@@ -131,7 +131,7 @@ class Mesh:
         end = time.monotonic() + 30
         while True:
             seen = {
-                node.id for node in (await client.cluster()).nodes if node.state == "alive" and node.ready
+                node.id for node in (await client.get_cluster()).nodes if node.state == "alive" and node.ready
             }
             if seen >= {node.id for node in self.nodes}:
                 return

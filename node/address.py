@@ -110,15 +110,6 @@ def local_addresses(*families: socket.AddressFamily) -> list[str]:
     ]
 
 
-def is_loopback(host: str) -> bool:
-    """Whether this host name or address is loopback."""
-    host = host.strip("[]").lower().rstrip(".")
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
-
-
 def host_of(authority: str) -> str:
     """Return the host in `host:port` without IPv6 brackets, or "" if the text cannot be parsed."""
     try:

@@ -247,7 +247,7 @@ class App:
         bearers = TokenBearers(host.access)
         token_file = self.config.http.token_file
         self.api_token = ApiToken(host.data, token_file, lambda: host.ring.current, bearers)
-        life.callback(tokens.remember(web.server.address[1], self.api_token.path))
+        life.callback(tokens.link_token(web.server.address[1], self.api_token.path))
         await self._serve(host, web)
         life.push_async_callback(web.server.stop)  # stopped first: requests in progress need the other parts
         if web.certificate:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from tests.docs.blocks import DEPLOYING, commands
 from tests.scenarios.mesh import until
 from tests.test_deploy import DEPLOY
@@ -129,7 +129,7 @@ def containers() -> Iterator[None]:
 async def _whole(token: str) -> bool:
     for url in URLS.values():
         async with Client([url], token) as client:
-            if sum(node.state == "alive" and node.ready for node in (await client.cluster()).nodes) < 3:
+            if sum(node.state == "alive" and node.ready for node in (await client.get_cluster()).nodes) < 3:
                 return False
     return True
 
@@ -137,7 +137,7 @@ async def _whole(token: str) -> bool:
 async def _load(client: Client, accepted: set[str]) -> None:
     """Only the client's own attempts mend a refusal."""
     while True:
-        accepted.add((await client.submit(TASK)).id)
+        accepted.add((await client.submit_task(TASK)).id)
         await asyncio.sleep(0.1)
 
 
@@ -163,7 +163,7 @@ async def test_three_containers_bear_a_kill_and_a_new_image() -> None:
         assert load.cancel(), load.exception()
 
         async def succeeded() -> bool:
-            return accepted <= {task.id async for task in client.all_tasks(state=["succeeded"])}
+            return accepted <= {task.id async for task in client.iter_tasks(state=["succeeded"])}
 
         await until(succeeded, "all tasks succeed", 120, 1)
     print(f"{len(accepted)} tasks were accepted and have succeeded")

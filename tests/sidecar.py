@@ -108,7 +108,7 @@ async def test_a_mesh_works_while_its_sidecars_are_killed(tmp_path: Path, annota
                 mesh.restart_proxy(node)
                 await mesh.ready()
             async with mesh.nodes[0].client() as client, asyncio.timeout(60):
-                assert (await anext(client.events())).kind
+                assert (await anext(client.stream_events())).kind
         await load.check()
     proxied = set((tmp_path / "proxies.log").read_text().splitlines())
     between = {f"{way} {port}" for way in ("inbound", "outbound") for port in (8701, 8702, 8703)}

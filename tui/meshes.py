@@ -6,7 +6,7 @@ from time import monotonic
 
 import msgspec
 
-from collect_node.client.client import Client
+from collect_node import Client
 from tui.watcher import Watcher
 
 

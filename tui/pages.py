@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.access import Tenant
 from collect_node.schema.alerts import AlertStatus
 from collect_node.schema.cluster import Diagnosis
@@ -12,22 +12,24 @@ from collect_node.schema.tasks import FailureSummary, LogEntry
 
 
 async def _why(client: Client, ref: str) -> list[str]:
-    return (await client.why(ref)).reasons
+    return (await client.explain_task(ref)).reasons
 
 
 async def _errors(client: Client, ref: str) -> list[str]:
-    return (await client.why(ref)).errors
+    return (await client.explain_task(ref)).errors
 
 
 async def _log(client: Client, ref: str) -> list[str]:
     """What happened to the task, the newest first."""
-    lines = [f"{error.at}  {error.step} {error.shard}: {error.reason}" for error in await client.errors(ref)]
+    lines = [
+        f"{error.at}  {error.step} {error.shard}: {error.reason}" for error in await client.list_errors(ref)
+    ]
     entries = await client.request("GET", f"/v1/tasks/{ref}/log", list[LogEntry])
     return sorted([*lines, *(f"{entry.at}  {entry.text}" for entry in entries)], reverse=True)
 
 
 async def _spec(client: Client, ref: str) -> list[str]:
-    return msgspec.json.format(msgspec.json.encode((await client.task(ref)).spec)).decode().splitlines()
+    return msgspec.json.format(msgspec.json.encode((await client.get_task(ref)).spec)).decode().splitlines()
 
 
 async def _failures(client: Client, _: str) -> list[str]:

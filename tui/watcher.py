@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.client.client import Client, ProblemError, Unreachable
+from collect_node import Client, ProblemError, Unreachable
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TASK_STATES, Task
 from tui.pages import OF_MESH, OF_TASK
@@ -34,7 +34,7 @@ class Watcher:
     async def refresh(self, looking: Looking, rows: int) -> None:
         """Fetch what `looking` needs, and `rows` tasks below the cursor. If no node answers, the old data stays."""
         try:
-            cluster = await self.client.cluster()
+            cluster = await self.client.get_cluster()
             shown = await self._shown(looking, cluster, rows)
         except (Unreachable, ProblemError) as error:
             self.snapshot = msgspec.structs.replace(self.snapshot, trouble=str(error))
@@ -44,7 +44,7 @@ class Watcher:
     async def glance(self) -> None:
         """Fetch only the summary of a mesh that is not on the screen."""
         try:
-            self._hear(await self.client.cluster())
+            self._hear(await self.client.get_cluster())
         except (Unreachable, ProblemError) as error:
             self.snapshot = msgspec.structs.replace(self.snapshot, trouble=str(error))
 
@@ -81,7 +81,7 @@ class Watcher:
         for some in [states] if states or sort else RANKS:
             cursor = None
             while (limit := min(PAGE, wanted - len(found))) > 0:
-                page = await self.client.tasks(
+                page = await self.client.list_tasks(
                     state=some, name=name, tenant=looking.tenant, sort=sort, limit=limit, cursor=cursor
                 )
                 found |= {task.id: task for task in page.items}
@@ -96,8 +96,8 @@ class Watcher:
             return {"page": looking.page, "lines": tuple(await self._lines(looking.page))}
         if looking.place == "task":
             return {
-                "task": await self.client.task(looking.ref),
-                "shards": tuple(await self.client.first_shards(looking.ref)),
+                "task": await self.client.get_task(looking.ref),
+                "shards": tuple(await self.client.preview_shards(looking.ref)),
             }
         tasks, unsorted = await self._tasks(looking, cluster, rows)
         return {"tasks": tuple(tasks), "unsorted": unsorted, "task": None}
@@ -127,17 +127,17 @@ class Watcher:
     async def _control(self, action: str, ref: str) -> str:
         key, _, text = action.partition("=")
         if not text:
-            task = await self.client.control(ref, action)
+            task = await self.client.control_task(ref, action)
             return f"{task.name or task.id}: {'deleted' if action == 'delete' else task.state}"
         value = None if text == "none" else int(text) if text.isdecimal() else text
-        task = await self.client.patch(ref, {"limits": {key: value}} if key == "rate" else {key: value})
+        task = await self.client.update_task(ref, {"limits": {key: value}} if key == "rate" else {key: value})
         return f"{task.name or task.id}: {action}"
 
     async def follow(self) -> None:
         """Collect events forever, from whichever node answers."""
         while True:
             try:
-                async for event in self.client.events():
+                async for event in self.client.stream_events():
                     what = next(filter(None, map(event.data.get, ("name", "task", "node", "id"))), "")
                     told = (time.strftime("%X"), event.kind, what, *map(event.data.get, ("state", "error")))
                     self.events.append("  ".join(map(str, filter(None, told))))

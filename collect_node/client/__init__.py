@@ -1,9 +1,7 @@
-"""The client of the HTTP API, used by the command line, the TUI and the tests.
+"""The Python client of the HTTP API. Import it with `from collect_node import Client`.
 
-    client       one method per API operation
-    alerts       alerts and silences, as the API takes and returns them
-    connection   picks a node, tries the next one if it does not answer, reads streams
-    sse          encodes and decodes server-sent events
-
-May import `collect_node.schema` and `node.address`.
+client       one method for each operation of the API
+connection   sends a request, and fails over to the next node if one does not answer
+sse          encodes and decodes server-sent events
+tokens       finds the API token of a node that runs on this host
 """

@@ -1,20 +1,11 @@
-"""The typed client of the HTTP API: one method per operation.
+"""The typed client of the HTTP API: one method for each operation."""
 
-    async with Client(["http://127.0.0.1:8700"]) as client:
-        task = await client.submit({"source": {...}, "sink": {...}})
-
-Methods return structs of `collect_node.schema` and may raise ProblemError and Unreachable. `ref` is a task's id, a
-unique prefix of it, or its name.
-"""
-
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-import msgspec
-
-from collect_node.client.connection import NDJSON, Connection, Filter, ProblemError, Unreachable
+from collect_node.client.connection import NDJSON, Connection, ProblemError, Query, QueryValue, T
 from collect_node.schema.access import (
     AccessToken,
     AuditCheck,
@@ -23,17 +14,37 @@ from collect_node.schema.access import (
     IssuedToken,
     JoinKey,
     JoinToken,
+    LoginCode,
+    LoginStart,
     Revocation,
     Secret,
     SecretChange,
     SessionCode,
+    Tenant,
 )
-from collect_node.schema.cluster import Cluster, Event, Health, Lock, MatchCount, Node
+from collect_node.schema.alerts import AlertStatus, ReceiverTest, Severity, Silence
+from collect_node.schema.backup import BackupStatus, ImportRequest, ImportResult, SettingsBackup, TaskHistory
+from collect_node.schema.cluster import (
+    Allocation,
+    Cluster,
+    Diagnosis,
+    Health,
+    Lock,
+    MatchCount,
+    Node,
+    ResourceUse,
+    SettingList,
+    SettingRevision,
+    SettingValue,
+)
 from collect_node.schema.tasks import (
     BulkSubmitResult,
     Coverage,
     DeadLetterPage,
+    DeletionReport,
     ErrorEntry,
+    FailureSummary,
+    LogEntry,
     Run,
     Shard,
     SubmitPlan,
@@ -43,45 +54,77 @@ from collect_node.schema.tasks import (
     VerifyLine,
 )
 
-__all__ = ["Client", "Event", "ProblemError", "Unreachable"]
-
-SHARDS_A_PAGE = 1000
+SHARDS_PER_PAGE = 1000
+Duration = str | float
+"""A number of seconds, or text such as "10m" or "30d"."""
 
 
 class Client(Connection):
-    """A session with the mesh. Use it as an async context manager."""
+    """An asynchronous client for a mesh of nodes. `Connection` describes the constructor and the failover.
 
-    async def submit(
+        async with Client(["http://127.0.0.1:8700"]) as client:
+            task = await client.submit_task({"source": {...}, "sink": {...}})
+            print((await client.get_task(task.id)).state)
+
+    These arguments have the same meaning in all methods:
+        ref: A task: its id, a unique prefix of the id, or its name.
+        node: A node: its name, its id, or a unique prefix of the id.
+        tenant: The tenant that owns the named task, lock or permit. In a method that selects many items, it is a
+            filter. A token that belongs to a tenant does not need it.
+        if_match: The `revision` that you last read. If it has changed since, the request fails with status 412.
+        plan: Report what would happen, and change nothing.
+
+    Every method can raise:
+        ProblemError: The mesh refused the request, for example with status 404 for an unknown task.
+        Unreachable: No node answered.
+    """
+
+    # ---- submitting tasks
+
+    async def submit_task(
         self, spec: Any, *, durability: int | None = None, force: bool = False, key: str | None = None
     ) -> Task:
-        """Create a task. `spec`: the content of a task file. Repeating a call with the same `key` returns the
-        same task.
-        """
-        query: Filter = {"durability": durability, "force": force or None}
-        return await self.request("POST", "/v1/tasks", Task, body=encode(spec), query=query, key=key)
+        """Create a task, and return without waiting for it. Submitting a named task again starts another run.
 
-    async def submit_sinks(
+        Args:
+            spec: The content of a task file, as a dict.
+            durability: How many disks must hold the task before the node answers: 1 or 2.
+            force: Collect everything again, including ranges that were already collected.
+            key: An idempotency key. Repeating the call with the same key returns the same task.
+
+        Raises:
+            ProblemError: With status 422 if the spec is invalid. `problem.errors` lists every error.
+        """
+        query: Query = {"durability": durability, "force": force}
+        return await self.request("POST", "/v1/tasks", Task, json=spec, query=query, key=key)
+
+    async def submit_with_sinks(
         self, spec: Any, *, durability: int | None = None, force: bool = False, key: str | None = None
     ) -> list[Task]:
-        """Like `submit`, for a task with `sinks`. Creates one task per sink, named NAME.SINK."""
-        query: Filter = {"durability": durability, "force": force or None}
-        return await self.request("POST", "/v1/tasks", list[Task], body=encode(spec), query=query, key=key)
-
-    async def plan(self, spec: Any, *, force: bool = False) -> list[SubmitPlan]:
-        """What `submit` would do: one plan, or one for each of its `sinks`."""
-        query: Filter = {"force": force or None}
-        return await self.request("POST", "/v1/tasks/plan", list[SubmitPlan], body=encode(spec), query=query)
+        """Create one task, named NAME.SINK, for each of the `sinks` of a spec. See `submit_task` for the arguments."""
+        query: Query = {"durability": durability, "force": force}
+        return await self.request("POST", "/v1/tasks", list[Task], json=spec, query=query, key=key)
 
     async def submit_batch(
         self, body: bytes, *, durability: int | None = None, force: bool = False, key: str | None = None
     ) -> BulkSubmitResult:
-        """Create many tasks in one request. `body`: one JSON task per line, at most 16 MiB."""
-        query: Filter = {"durability": durability, "force": force or None}
+        """Create many tasks in one request. `body` has one JSON spec on each line, and at most 16 MiB.
+
+        An invalid line is reported in the result and does not block the others. See `submit_task` for the options.
+        """
+        query: Query = {"durability": durability, "force": force}
         return await self.request(
             "POST", "/v1/tasks/batch", BulkSubmitResult, body=body, media=NDJSON, query=query, key=key
         )
 
-    async def tasks(
+    async def plan_task(self, spec: Any, *, force: bool = False) -> list[SubmitPlan]:
+        """Report what submitting the spec would do. A spec with `sinks` gets one plan for each sink."""
+        query = {"force": force}
+        return await self.request("POST", "/v1/tasks/plan", list[SubmitPlan], json=spec, query=query)
+
+    # ---- reading tasks
+
+    async def list_tasks(
         self,
         *,
         state: Iterable[str] = (),
@@ -92,85 +135,102 @@ class Client(Connection):
         limit: int | None = None,
         cursor: str | None = None,
     ) -> TaskPage:
-        """One page of the matching tasks. `sort`: such as "name", or "-records" for the most records first."""
-        query: Filter = {
-            "state": list(state) or None,
-            "tenant": tenant,
-            "name": name,
-            "last_run": last_run,
-            "sort": sort,
-            "limit": limit,
-            "cursor": cursor,
-        }
+        """Return one page of the tasks that match all given filters.
+
+        Args:
+            state: Only tasks in one of these states, such as `["running", "paused"]`.
+            tenant: Only tasks of this tenant.
+            name: Only tasks with this name. Wildcards are allowed: `shop-*`.
+            last_run: Only tasks whose last run ended in this state.
+            sort: The sort key, such as "name". A leading minus reverses the order: "-records".
+            limit: The size of the page, at most 1000.
+            cursor: The field `next` of the previous page.
+        """
+        filters: Query = {"state": list(state), "tenant": tenant, "name": name, "last_run": last_run}
+        query = {**filters, "sort": sort, "limit": limit, "cursor": cursor}
         return await self.request("GET", "/v1/tasks", TaskPage, query=query)
 
-    async def all_tasks(
+    async def iter_tasks(
         self, *, state: Iterable[str] = (), tenant: str | None = None, name: str | None = None
     ) -> AsyncIterator[Task]:
-        """All matching tasks, fetched page by page."""
+        """Yield all matching tasks, fetching them page by page. See `list_tasks` for the filters."""
         states, cursor = tuple(state), None
         while True:
-            page = await self.tasks(state=states, tenant=tenant, name=name, limit=1000, cursor=cursor)
+            page = await self.list_tasks(state=states, tenant=tenant, name=name, limit=1000, cursor=cursor)
             for task in page.items:
                 yield task
             cursor = page.next
             if cursor is None:
                 return
 
-    async def task(self, ref: str, *, tenant: str | None = None) -> Task:
-        return await self.request("GET", _path(ref), Task, query={"tenant": tenant})
+    async def get_task(self, ref: str, *, tenant: str | None = None) -> Task:
+        """Return a task, with its state and its latest run."""
+        return await self._get(Task, "tasks", ref, tenant=tenant)
 
-    async def named(self, ref: str, *, tenant: str | None = None) -> list[Task]:
-        """The task; or, if `ref` is the name of a task with `sinks`, one task per sink."""
+    async def find_tasks(self, ref: str, *, tenant: str | None = None) -> list[Task]:
+        """Return the task as a list of one. If `ref` names a spec with `sinks`, return the task of each sink."""
         try:
-            return [await self.task(ref, tenant=tenant)]
+            return [await self.get_task(ref, tenant=tenant)]
         except ProblemError as error:
             if not error.problem.type.endswith(":several-sinks"):
                 raise
-            return [await self.task(name, tenant=tenant) for name in error.problem.errors[0].allowed]
+            return [await self.get_task(name, tenant=tenant) for name in error.problem.errors[0].allowed]
 
-    async def runs(self, ref: str, *, tenant: str | None = None) -> list[Run]:
-        return await self.request("GET", _path(ref, "runs"), list[Run], query={"tenant": tenant})
+    async def explain_task(self, ref: str, *, tenant: str | None = None) -> TaskExplanation:
+        """Explain why a task does or does not make progress."""
+        return await self._get(TaskExplanation, "tasks", ref, "why", tenant=tenant)
 
-    async def shards(self, ref: str, *, tenant: str | None = None, run: str | None = None) -> list[Shard]:
-        """All shards of a run, page by page."""
-        found: list[Shard] = []
+    async def list_runs(self, ref: str, *, tenant: str | None = None) -> list[Run]:
+        """List the runs of a task, the oldest first."""
+        return await self._get(list[Run], "tasks", ref, "runs", tenant=tenant)
+
+    async def list_shards(
+        self, ref: str, *, tenant: str | None = None, run: str | None = None
+    ) -> list[Shard]:
+        """List all shards of the run with the id `run`, or of the latest run."""
+        shards: list[Shard] = []
         while True:
-            query: Filter = {
-                "tenant": tenant,
-                "run": found[0].run if found else run,
-                "offset": len(found) or None,
-            }
-            page = await self.request("GET", _path(ref, "shards"), list[Shard], query=query)
-            found += page
-            if len(page) != SHARDS_A_PAGE:
-                return found
+            offset = len(shards) or None
+            page = await self._get(list[Shard], "tasks", ref, "shards", tenant=tenant, run=run, offset=offset)
+            shards += page
+            if len(page) != SHARDS_PER_PAGE:
+                return shards
+            run = shards[0].run  # a newer run may start between two pages
 
-    async def first_shards(self, ref: str) -> list[Shard]:
-        """One page of the last run's shards, the unfinished ones first."""
-        return await self.request("GET", _path(ref, "shards"), list[Shard], query={"by_state": "true"})
+    async def preview_shards(self, ref: str) -> list[Shard]:
+        """List up to 1000 shards of the latest run, the unfinished ones first."""
+        return await self._get(list[Shard], "tasks", ref, "shards", by_state=True)
 
-    async def coverage(self, ref: str, *, tenant: str | None = None) -> Coverage:
-        return await self.request("GET", _path(ref, "coverage"), Coverage, query={"tenant": tenant})
+    async def get_coverage(self, ref: str, *, tenant: str | None = None) -> Coverage:
+        """Return the cursor of a task, and the ranges that are collected, missing, or collected twice."""
+        return await self._get(Coverage, "tasks", ref, "coverage", tenant=tenant)
 
-    async def errors(self, ref: str, *, tenant: str | None = None) -> list[ErrorEntry]:
-        return await self.request("GET", _path(ref, "errors"), list[ErrorEntry], query={"tenant": tenant})
+    async def get_task_log(self, ref: str, *, tenant: str | None = None) -> list[LogEntry]:
+        """Return the latest changes, runs and handovers of a task, the newest first."""
+        return await self._get(list[LogEntry], "tasks", ref, "log", tenant=tenant)
 
-    async def dead_letters(
+    async def list_errors(self, ref: str, *, tenant: str | None = None) -> list[ErrorEntry]:
+        """List the failed attempts of a task's shards, and its dead letters grouped by cause."""
+        return await self._get(list[ErrorEntry], "tasks", ref, "errors", tenant=tenant)
+
+    async def list_dead_letters(
         self, ref: str, *, tenant: str | None = None, cursor: str | None = None, limit: int = 1000
     ) -> DeadLetterPage:
-        """One page of the task's rejected records."""
-        query: Filter = {"tenant": tenant, "cursor": cursor, "limit": limit}
-        return await self.request("GET", _path(ref, "dead-letters"), DeadLetterPage, query=query)
+        """Return up to `limit` rejected records of a task. `cursor` is the field `next` of the previous page."""
+        query: Query = {"tenant": tenant, "cursor": cursor, "limit": limit}
+        return await self._get(DeadLetterPage, "tasks", ref, "dead-letters", **query)
 
-    async def discard_dead_letters(self, ref: str, *, tenant: str | None = None) -> Task:
-        """Delete all dead letters of the task without delivering them."""
-        return await self.request("DELETE", _path(ref, "dead-letters"), Task, query={"tenant": tenant})
+    async def summarize_failures(self) -> FailureSummary:
+        """Group the 1000 most recently failed tasks by the cause of their failure."""
+        return await self._get(FailureSummary, "failures")
 
-    async def why(self, ref: str, *, tenant: str | None = None) -> TaskExplanation:
-        return await self.request("GET", _path(ref, "why"), TaskExplanation, query={"tenant": tenant})
+    async def export_records(self, ref: str, file: Path, *, tenant: str | None = None) -> None:
+        """Write the published records of a task to `file`, in the format of its sink. The file is overwritten."""
+        await self.download_file(_build_path("tasks", ref, "export"), file, query={"tenant": tenant})
 
-    async def control(
+    # ---- changing tasks
+
+    async def control_task(
         self,
         ref: str,
         action: str,
@@ -179,24 +239,26 @@ class Client(Connection):
         tenant: str | None = None,
         if_match: int | None = None,
     ) -> Task:
-        """Pause, resume, retry, cancel or delete a task.
+        """Apply an action to a task, for example `control_task("orders", "run", {"full_refresh": True})`.
 
-        Arguments of run: full_refresh or accept_sink.
-        Arguments of retry: strategy, attempts, delay, max_delay, and letters, codes, ids or dead_letters.
-        `if_match`: the revision that you expect; the request is refused (412) if the task has changed.
+        Args:
+            ref: The task.
+            action: "run", "pause", "resume", "retry", "cancel" or "delete".
+            arguments: The options of the action, as in the command of the same name. "run" takes `full_refresh` or
+                `accept_sink`. "retry" takes the keys of a task's `[retry]` table, and replays dead letters if you
+                give `dead_letters`, `codes`, `ids` or `letters`.
+            tenant: The tenant of the task.
+            if_match: The expected revision of the task.
+
+        Raises:
+            ProblemError: With status 409 if the state of the task does not allow the action.
         """
         if action == "delete":
-            return await self.delete(ref, tenant=tenant, if_match=if_match)
-        return await self.request(
-            "POST",
-            _path(ref, action),
-            Task,
-            body=encode(arguments or {}),
-            query={"tenant": tenant},
-            if_match=if_match,
-        )
+            return await self.delete_task(ref, tenant=tenant, if_match=if_match)
+        path, query = _build_path("tasks", ref, action), {"tenant": tenant}
+        return await self.request("POST", path, Task, json=arguments or {}, query=query, if_match=if_match)
 
-    async def control_many(
+    async def control_tasks(
         self,
         action: str,
         arguments: dict[str, Any] | None = None,
@@ -207,63 +269,175 @@ class Client(Connection):
         last_run: str | None = None,
         all: bool = False,  # noqa: A002 -- the parameter's name in the API
     ) -> int:
-        """Pause, resume, retry or cancel all matching tasks. Returns how many match.
+        """Apply an action of `control_task` to all tasks that match the filters of `list_tasks`. Return their number.
 
-        `all`: required if there is no filter.
+        Without a filter you must pass `all=True`, so that a forgotten filter cannot affect every task.
         """
-        query: Filter = {
-            "state": list(state) or None,
-            "tenant": tenant,
-            "name": name,
-            "last_run": last_run,
-            "all": all or None,
-        }
-        path = f"/v1/tasks:{action}"
-        return (await self.request("POST", path, MatchCount, body=encode(arguments or {}), query=query)).told
+        filters: Query = {"state": list(state), "tenant": tenant, "name": name, "last_run": last_run}
+        path, query = f"/v1/tasks:{action}", {**filters, "all": all}
+        return (await self.request("POST", path, MatchCount, json=arguments or {}, query=query)).told
 
     async def control_tenant(self, tenant: str, action: str) -> int:
-        path = f"/v1/tenants/{quote(tenant, safe='')}/{action}"
-        return (await self.request("POST", path, MatchCount, body=b"{}")).told
+        """Run, pause, resume, retry or cancel all tasks of a tenant. Return their number."""
+        return (await self.request("POST", _build_path("tenants", tenant, action), MatchCount, json={})).told
 
-    async def patch(
+    async def update_task(
         self, ref: str, changes: dict[str, Any], *, tenant: str | None = None, if_match: int | None = None
     ) -> Task:
-        """Change priority, limits or retry of a task. Fields that `changes` leaves out stay as they are."""
-        query: Filter = {"tenant": tenant}
-        return await self.request(
-            "PATCH", _path(ref), Task, body=encode(changes), query=query, if_match=if_match
-        )
+        """Change `priority`, `limits` or `retry` of a task, even while it runs: `{"limits": {"rate": "50/s"}}`."""
+        path, query = _build_path("tasks", ref), {"tenant": tenant}
+        return await self.request("PATCH", path, Task, json=changes, query=query, if_match=if_match)
 
-    async def replace(
+    async def replace_task(
         self, ref: str, spec: Any, *, tenant: str | None = None, if_match: int | None = None
     ) -> Task:
-        """Replace the task's specification."""
-        query: Filter = {"tenant": tenant}
-        return await self.request("PUT", _path(ref), Task, body=encode(spec), query=query, if_match=if_match)
+        """Replace the whole spec of a task. The new spec applies from the next run."""
+        path, query = _build_path("tasks", ref), {"tenant": tenant}
+        return await self.request("PUT", path, Task, json=spec, query=query, if_match=if_match)
 
-    async def delete(self, ref: str, *, tenant: str | None = None, if_match: int | None = None) -> Task:
-        """Delete the task. Returns it as it was."""
-        return await self.request("DELETE", _path(ref), Task, query={"tenant": tenant}, if_match=if_match)
+    async def delete_task(self, ref: str, *, tenant: str | None = None, if_match: int | None = None) -> Task:
+        """Delete a task and its history, and return it as it was. Its published records stay in the sink."""
+        path, query = _build_path("tasks", ref), {"tenant": tenant}
+        return await self.request("DELETE", path, Task, query=query, if_match=if_match)
 
-    async def export(self, ref: str, file: Path, *, tenant: str | None = None) -> None:
-        """Write the published rows to `file`, in the format of the sink. A broken transfer starts again."""
-        await self.download(_path(ref, "export"), file, query={"tenant": tenant})
+    async def set_cursor(self, ref: str, cursor: Any, *, tenant: str | None = None) -> Task:
+        """Move the cursor of an incremental task. Its next run continues from that value."""
+        path = _build_path("tasks", ref, "state")
+        return await self.request("PUT", path, Task, json={"cursor": cursor}, query={"tenant": tenant})
 
-    async def cluster(self) -> Cluster:
-        """The mesh as the answering node sees it. The client learns the addresses of the other nodes."""
-        cluster = await self.request("GET", "/v1/cluster", Cluster)
-        self._note(cluster)
+    async def reset_state(self, ref: str, *, tenant: str | None = None) -> Task:
+        """Make a task forget its cursor and coverage. Its next run collects everything and replaces the result."""
+        return await self.request(
+            "DELETE", _build_path("tasks", ref, "state"), Task, query={"tenant": tenant}
+        )
+
+    async def mark_run_normal(
+        self, ref: str, *, run: str | None = None, undo: bool = False, tenant: str | None = None
+    ) -> Task:
+        """Accept the run with the id `run`, or the last unusual run, so that similar runs raise no anomaly alert."""
+        return await self.control_task(ref, "normal", {"run": run, "undo": undo}, tenant=tenant)
+
+    async def discard_dead_letters(self, ref: str, *, tenant: str | None = None) -> Task:
+        """Delete all dead letters of a task without delivering them."""
+        path = _build_path("tasks", ref, "dead-letters")
+        return await self.request("DELETE", path, Task, query={"tenant": tenant})
+
+    # ---- nodes
+
+    async def get_cluster(self) -> Cluster:
+        """Return the nodes and the load of the mesh. From now on, the client can fail over to all of these nodes."""
+        cluster = await self._get(Cluster, "cluster")
+        self._add_nodes(cluster.nodes)
         return cluster
 
-    async def learn(self) -> None:
-        """Learn the addresses of the other nodes, so that requests continue if this one dies."""
-        await self.cluster()
+    async def get_node_health(self) -> Health:
+        """Return the health of the node that answers."""
+        return await self.request("GET", "/healthz", Health)
+
+    async def diagnose_nodes(self) -> list[Diagnosis]:
+        """Check the ports, clocks, disks and versions of all live nodes."""
+        return await self._get(list[Diagnosis], "doctor")
 
     async def control_node(self, node: str, action: str) -> Node:
-        """Pause or resume a node."""
-        return await self.request("POST", f"/v1/nodes/{quote(node, safe='')}/{action}", Node, body=b"{}")
+        """Apply "pause" or "resume" to a node. A paused node runs no shards, but still stores tasks."""
+        return await self.request("POST", _build_path("nodes", node, action), Node, json={})
 
-    async def hold_lock(
+    async def drain_node(self, node: str, *, cancel: bool = False) -> Node:
+        """Start moving all work and data away from a node, so that it can be stopped. `cancel` undoes this."""
+        return await self.request("POST", _build_path("nodes", node, "drain"), Node, json={"cancel": cancel})
+
+    async def forget_node(self, node: str) -> Node:
+        """Give up on a dead node, so that other nodes replace its copies of the data at once."""
+        return await self.request("DELETE", _build_path("nodes", node), Node)
+
+    async def revoke_node(self, node: str, *, keep_key: bool = False) -> Revocation:
+        """Ban a node from the mesh. The key of the mesh is rotated too, unless you pass `keep_key`."""
+        path = _build_path("nodes", node, "revoke")
+        return await self.request("POST", path, Revocation, json={"keep_key": keep_key})
+
+    async def readmit_node(self, node: str) -> Revocation:
+        """Allow a revoked node to join again."""
+        return await self.request("POST", _build_path("nodes", node, "readmit"), Revocation, json={})
+
+    async def list_revoked_nodes(self) -> list[Revocation]:
+        """List the nodes that are banned from the mesh."""
+        return await self._get(list[Revocation], "revocations")
+
+    async def list_plugins(self) -> list[dict[str, Any]]:
+        """List the plugins of the node that answers, each with the JSON Schema of its options."""
+        return await self._get(list[dict[str, Any]], "plugins")
+
+    async def get_openapi(self) -> dict[str, Any]:
+        """Return the OpenAPI description of the HTTP API."""
+        return await self.request("GET", "/openapi.json", dict[str, Any])
+
+    # ---- settings and tenants
+
+    async def list_settings(self) -> SettingList:
+        """List all settings of the mesh, and the revision that each node applies."""
+        return await self._get(SettingList, "config")
+
+    async def get_setting(self, key: str) -> SettingValue:
+        """Return the value, the default and the description of one setting."""
+        return await self._get(SettingValue, "config", key)
+
+    async def change_settings(
+        self,
+        changes: Mapping[str, Any],
+        *,
+        expires: Duration | None = None,
+        plan: bool = False,
+        if_match: int | None = None,
+    ) -> SettingRevision:
+        """Change settings on all nodes. If one value is invalid, nothing changes.
+
+        Args:
+            changes: The new values by key, such as `{"limits.concurrency": 4}`. None restores the default.
+            expires: Undo the change after this time.
+            plan: Only check the change.
+            if_match: The expected revision of the settings.
+        """
+        body = {"changes": changes, "expires": expires}
+        return await self.request(
+            "PATCH", "/v1/config", SettingRevision, json=body, query={"plan": plan}, if_match=if_match
+        )
+
+    async def roll_back_settings(
+        self, revision: int, *, plan: bool = False, if_match: int | None = None
+    ) -> SettingRevision:
+        """Restore all settings to their values at `revision`. Revision 0 stands for the defaults."""
+        body, query = {"revision": revision}, {"plan": plan}
+        return await self.request(
+            "POST", "/v1/config/rollback", SettingRevision, json=body, query=query, if_match=if_match
+        )
+
+    async def list_setting_revisions(self, key: str | None = None) -> list[SettingRevision]:
+        """List the last 100 revisions of the settings, the newest first. With `key`, only those that changed it."""
+        return await self._get(list[SettingRevision], "config", "history", key=key)
+
+    async def list_tenants(self) -> list[Tenant]:
+        """List all tenants, with their quotas and usage."""
+        return await self._get(list[Tenant], "tenants")
+
+    async def get_tenant(self, name: str) -> Tenant:
+        """Return one tenant, with its quotas and usage."""
+        return await self._get(Tenant, "tenants", name)
+
+    async def create_tenant(self, name: str, policy: Mapping[str, Any]) -> Tenant:
+        """Create a tenant. `policy` has fields of `TenantPolicy`, such as `{"weight": 3, "storage": "50GB"}`."""
+        return await self.request("POST", _build_path("tenants", name), Tenant, json=policy)
+
+    async def update_tenant(self, name: str, changes: Mapping[str, Any]) -> Tenant:
+        """Change the given fields of a tenant's `TenantPolicy`. The value None removes a quota."""
+        return await self.request("PATCH", _build_path("tenants", name), Tenant, json=changes)
+
+    async def delete_tenant(self, name: str) -> Tenant:
+        """Delete a tenant that has no tasks, and revoke its tokens."""
+        return await self.request("DELETE", _build_path("tenants", name), Tenant)
+
+    # ---- locks and shared limits
+
+    async def acquire_lock(
         self,
         name: str,
         *,
@@ -272,90 +446,168 @@ class Client(Connection):
         token: int | None = None,
         tenant: str | None = None,
     ) -> Lock:
-        """Take a named lock, or renew it if you pass its `token`.
+        """Acquire a mesh-wide lock without waiting for it, or renew a lock that you hold.
 
-        Raises ProblemError (409) if another client holds the lock or the renewal came too late.
+        Args:
+            name: The name of the lock.
+            ttl: Seconds until the lock expires, unless you renew it.
+            holder: A description of you, which other clients see.
+            token: To renew the lock, the `token` that you got when you acquired it.
+            tenant: The tenant of the lock.
+
+        Raises:
+            ProblemError: With status 409 if another client holds the lock, or if the renewal came too late.
         """
         body = {"ttl": ttl, "holder": holder, **({} if token is None else {"token": token})}
-        path = f"/v1/locks/{quote(name, safe='')}"
-        return await self.request("PUT", path, Lock, body=encode(body), query={"tenant": tenant})
+        return await self.request(
+            "PUT", _build_path("locks", name), Lock, json=body, query={"tenant": tenant}
+        )
 
-    async def lock(self, name: str, *, tenant: str | None = None) -> Lock:
-        return await self.request("GET", f"/v1/locks/{quote(name, safe='')}", Lock, query={"tenant": tenant})
+    async def get_lock(self, name: str, *, tenant: str | None = None) -> Lock:
+        """Return whether a lock is held, and by whom."""
+        return await self._get(Lock, "locks", name, tenant=tenant)
 
-    async def free_lock(self, name: str, token: int, *, tenant: str | None = None) -> Lock:
-        query: Filter = {"tenant": tenant, "token": token}
-        return await self.request("DELETE", f"/v1/locks/{quote(name, safe='')}", Lock, query=query)
+    async def release_lock(self, name: str, token: int, *, tenant: str | None = None) -> Lock:
+        """Release a lock. `token` is the one that `acquire_lock` returned."""
+        query: Query = {"tenant": tenant, "token": token}
+        return await self.request("DELETE", _build_path("locks", name), Lock, query=query)
 
-    async def drain_node(self, node: str, *, cancel: bool = False) -> Node:
-        """Move all work and data away from the node. `cancel`: stop draining it."""
-        path = f"/v1/nodes/{quote(node, safe='')}/drain"
-        return await self.request("POST", path, Node, body=encode({"cancel": cancel}))
+    async def list_resources(self) -> list[ResourceUse]:
+        """List the limits of nodes, tenants, tasks and remote systems, and how much of each is used."""
+        return await self._get(list[ResourceUse], "resources")
 
-    async def forget_node(self, node: str) -> Node:
-        """Give up on a dead node: other nodes replace its copies now."""
-        return await self.request("DELETE", f"/v1/nodes/{quote(node, safe='')}", Node)
+    async def acquire_permit(
+        self, key: str, holder: str, *, ttl: float, tenant: str | None = None
+    ) -> Allocation:
+        """Take or renew one permit of the concurrency limit that the tasks with the `rate_key` `key` share.
 
-    def verify(self, *, repair: bool = False, deep: bool = False) -> AsyncIterator[VerifyLine]:
-        """Compare stored data with what was written. Yields progress and findings, and at the end a summary."""
-        query: Filter = {"repair": repair or None, "deep": deep or None}
-        return self.lines("POST", "/v1/verify", VerifyLine, query=query)
+        `holder` is your name for the permit. It expires after `ttl` seconds. If none is free, the status is 409.
+        """
+        path = _build_path("resources", key, "permits", holder)
+        return await self.request("PUT", path, Allocation, json={"ttl": ttl}, query={"tenant": tenant})
 
-    async def issue_token(self, *, expires: str | float, uses: int) -> IssuedToken:
-        """Create a one-time token with which new nodes join."""
-        body = encode({"expires": expires, "uses": uses})
-        return await self.request("POST", "/v1/join-tokens", IssuedToken, body=body)
+    async def release_permit(self, key: str, holder: str, *, tenant: str | None = None) -> Allocation:
+        """Give back a permit of `acquire_permit` before it expires."""
+        path = _build_path("resources", key, "permits", holder)
+        return await self.request("DELETE", path, Allocation, query={"tenant": tenant})
 
-    async def join_tokens(self) -> list[JoinToken]:
-        return await self.request("GET", "/v1/join-tokens", list[JoinToken])
+    # ---- alerts
 
-    async def withdraw_token(self, token: str) -> JoinToken:
-        return await self.request("DELETE", f"/v1/join-tokens/{quote(token, safe='')}", JoinToken)
+    async def list_alerts(self) -> list[AlertStatus]:
+        """List the open alerts, and those that were resolved in the last day."""
+        return await self._get(list[AlertStatus], "alerts")
+
+    async def send_alert(
+        self,
+        text: str,
+        *,
+        severity: Severity = "warning",
+        tenant: str | None = None,
+        expires: Duration = "1h",
+    ) -> AlertStatus:
+        """Raise an alert of your own, about a tenant or the whole mesh. It resolves itself after `expires`."""
+        body = {"text": text, "severity": severity, "tenant": tenant, "expires": expires}
+        return await self.request("POST", "/v1/alerts", AlertStatus, json=body)
+
+    async def acknowledge_alert(self, alert_id: str) -> AlertStatus:
+        """Stop the repeated messages about an alert. Receivers are still told when it is resolved."""
+        return await self.request("POST", _build_path("alerts", alert_id, "acknowledge"), AlertStatus)
+
+    async def resolve_alert(self, alert_id: str) -> AlertStatus:
+        """End an alert that was raised with `send_alert`."""
+        return await self.request("POST", _build_path("alerts", alert_id, "resolve"), AlertStatus)
+
+    async def test_receiver(self, name: str) -> ReceiverTest:
+        """Send a test message to the receiver in the setting `alerts.receivers.NAME`."""
+        return await self.request("POST", _build_path("alerts", "receivers", name, "test"), ReceiverTest)
+
+    async def list_silences(self) -> list[Silence]:
+        """List the silences that are in force."""
+        return await self._get(list[Silence], "silences")
+
+    async def create_silence(
+        self, expires: Duration, *, reason: str | None = None, **matchers: str | None
+    ) -> Silence:
+        """Suppress the messages about matching alerts for a while: `create_silence("2h", tasks="shop-*")`.
+
+        The matchers are `alert` (an id), `rule`, `tenant` and `tasks`. Without any, all alerts are silenced.
+        """
+        body = {"expires": expires, "reason": reason, **matchers}
+        return await self.request("POST", "/v1/silences", Silence, json=body)
+
+    async def end_silence(self, silence_id: str) -> Silence:
+        """End a silence before it expires."""
+        return await self.request("DELETE", _build_path("silences", silence_id), Silence)
+
+    # ---- tokens, secrets and the audit log
+
+    async def create_access_token(
+        self, name: str, *, role: str, expires: Duration | None = None, tenant: str | None = None
+    ) -> CreatedAccessToken:
+        """Create a token for the API. Only this response contains the token itself.
+
+        Args:
+            name: The person or program that will use the token.
+            role: "viewer" can read, "operator" can also change tasks, and "admin" can do everything.
+            expires: How long the token is valid. By default, as long as the token that creates it.
+            tenant: Restrict the token to this tenant.
+        """
+        body = {"name": name, "role": role, "expires": expires} | ({"tenant": tenant} if tenant else {})
+        return await self.request("POST", "/v1/access-tokens", CreatedAccessToken, json=body)
+
+    async def list_access_tokens(self) -> list[AccessToken]:
+        """List the access tokens, without their secret values."""
+        return await self._get(list[AccessToken], "access-tokens")
+
+    async def revoke_access_token(self, name: str) -> list[AccessToken]:
+        """Revoke the access tokens with this name or id, and return them."""
+        return await self.request("DELETE", _build_path("access-tokens", name), list[AccessToken])
+
+    async def start_login(self, redirect_uri: str) -> LoginStart:
+        """Begin a sign-in with OpenID Connect. The provider will send the browser back to `redirect_uri`."""
+        return await self._get(LoginStart, "login", "start", redirect_uri=redirect_uri)
+
+    async def finish_login(self, code: LoginCode) -> CreatedAccessToken:
+        """Exchange the authorization code that the browser brought back for an access token."""
+        return await self.request("POST", "/v1/login", CreatedAccessToken, json=code)
+
+    async def create_session_code(self) -> SessionCode:
+        """Create a single-use code that signs a browser in to the web page of the node at `url`."""
+        return await self.request("POST", "/v1/sessions/codes", SessionCode)
+
+    async def create_join_token(self, *, expires: Duration, uses: int) -> IssuedToken:
+        """Create a token with which up to `uses` new nodes can join the mesh. It is valid for `expires`."""
+        body = {"expires": expires, "uses": uses}
+        return await self.request("POST", "/v1/join-tokens", IssuedToken, json=body)
+
+    async def list_join_tokens(self) -> list[JoinToken]:
+        """List the join tokens, without their secret values."""
+        return await self._get(list[JoinToken], "join-tokens")
+
+    async def withdraw_join_token(self, token_id: str) -> JoinToken:
+        """Invalidate a join token. Nodes that have joined with it stay in the mesh."""
+        return await self.request("DELETE", _build_path("join-tokens", token_id), JoinToken)
 
     async def rotate_key(self) -> JoinKey:
-        return await self.request("POST", "/v1/join-key/rotate", JoinKey, body=b"{}")
+        """Replace the key of the mesh. Members stay, but old key files and join tokens stop working."""
+        return await self.request("POST", "/v1/join-key/rotate", JoinKey, json={})
 
-    async def revoke_node(self, node: str, *, keep_key: bool = False) -> Revocation:
-        """Shut a node out of the mesh. The key of the mesh is rotated too, unless `keep_key`."""
-        path = f"/v1/nodes/{quote(node, safe='')}/revoke"
-        return await self.request("POST", path, Revocation, body=encode({"keep_key": keep_key}))
-
-    async def readmit_node(self, node: str) -> Revocation:
-        return await self.request("POST", f"/v1/nodes/{quote(node, safe='')}/readmit", Revocation, body=b"{}")
-
-    async def revoked_nodes(self) -> list[Revocation]:
-        return await self.request("GET", "/v1/revocations", list[Revocation])
-
-    async def secrets(self) -> list[Secret]:
-        """The secrets of all live nodes, without their values."""
-        return await self.request("GET", "/v1/secrets", list[Secret])
+    async def list_secrets(self) -> list[Secret]:
+        """List the secrets of all live nodes, without their values."""
+        return await self._get(list[Secret], "secrets")
 
     async def store_secret(
         self, name: str, value: str, *, hosts: Iterable[str] | None = None
     ) -> SecretChange:
-        """Store a secret on all live nodes. `hosts`: the only hosts that it may go to."""
-        body = encode({"value": value, "hosts": None if hosts is None else list(hosts)})
-        return await self.request("PUT", f"/v1/secrets/{quote(name, safe='')}", SecretChange, body=body)
+        """Store a secret on all live nodes. If you give `hosts`, tasks can send the secret only to these hosts."""
+        body = {"value": value, "hosts": None if hosts is None else list(hosts)}
+        return await self.request("PUT", _build_path("secrets", name), SecretChange, json=body)
 
     async def delete_secret(self, name: str) -> SecretChange:
-        return await self.request("DELETE", f"/v1/secrets/{quote(name, safe='')}", SecretChange)
+        """Delete a secret on all live nodes."""
+        return await self.request("DELETE", _build_path("secrets", name), SecretChange)
 
-    async def create_access_token(
-        self, name: str, *, role: str, expires: str | float | None = None, tenant: str | None = None
-    ) -> CreatedAccessToken:
-        """Create a token for the API. `role`: viewer, operator or admin."""
-        body = encode(
-            {"name": name, "role": role, "expires": expires} | ({"tenant": tenant} if tenant else {})
-        )
-        return await self.request("POST", "/v1/access-tokens", CreatedAccessToken, body=body)
-
-    async def access_tokens(self) -> list[AccessToken]:
-        return await self.request("GET", "/v1/access-tokens", list[AccessToken])
-
-    async def revoke_access_token(self, name: str) -> list[AccessToken]:
-        return await self.request("DELETE", f"/v1/access-tokens/{quote(name, safe='')}", list[AccessToken])
-
-    async def audit(
+    async def read_audit_log(
         self,
         *,
         who: str | None = None,
@@ -367,41 +619,84 @@ class Client(Connection):
         tenant: str | None = None,
         limit: int | None = None,
     ) -> AuditPage:
-        """Who did what through the API: the newest entries that match."""
-        query: Filter = {
-            "who": who,
-            "operation": operation,
-            "on": on,
-            "refused": refused or None,
-            "since": since,
-            "until": until,
-            "tenant": tenant,
-            "limit": limit,
-        }
-        return await self.request("GET", "/v1/audit", AuditPage, query=query)
+        """Return the newest entries of the audit log that match all given filters.
 
-    async def check_audit(self) -> list[AuditCheck]:
-        """Whether the audit log of each node is intact."""
-        return [check async for check in self.lines("GET", "/v1/audit/check", AuditCheck, query={})]
+        Args:
+            who: The name of the token that made the request.
+            operation: An `operationId` of the OpenAPI description, such as "delete_task".
+            on: A part of the request's path, such as the id of a task.
+            refused: Only requests that were refused because of their token or role.
+            since: The maximum age, such as "1d".
+            until: The latest time, as an RFC 3339 timestamp.
+            tenant: Only requests with a token of this tenant.
+            limit: The maximum number of entries, at most 1000.
+        """
+        filters: Query = {"who": who, "operation": operation, "on": on, "refused": refused, "tenant": tenant}
+        return await self._get(AuditPage, "audit", **filters, since=since, until=until, limit=limit)
 
-    async def session_code(self) -> SessionCode:
-        """A single-use code that signs a browser in at the node that answered."""
-        return await self.request("POST", "/v1/sessions/codes", SessionCode)
+    async def check_audit_logs(self) -> list[AuditCheck]:
+        """Check that nobody has altered the audit log of any live node."""
+        return [check async for check in self.stream_lines("GET", "/v1/audit/check", AuditCheck, query={})]
 
-    async def plugins(self) -> list[dict[str, Any]]:
-        return await self.request("GET", "/v1/plugins", list[dict[str, Any]])
+    # ---- backup, verification and deletion of data
 
-    async def health(self) -> Health:
-        """The health of the node that answers first."""
-        return await self.request("GET", "/healthz", Health)
+    async def get_backup_status(self) -> list[BackupStatus]:
+        """Return how far the backup of each live node is behind, and the result of its last drill."""
+        return await self._get(list[BackupStatus], "backup")
 
-    async def openapi(self) -> dict[str, Any]:
-        return await self.request("GET", "/openapi.json", dict[str, Any])
+    async def run_backup_drill(self) -> list[BackupStatus]:
+        """Make each live node read some tasks back from its backup, and compare them with its own."""
+        return await self.request("POST", "/v1/backup/drill", list[BackupStatus])
+
+    async def restore_settings(self, backup: SettingsBackup) -> list[str]:
+        """Merge the settings and access tokens of a backup into the mesh. Return the kinds of records that changed."""
+        return await self.request("POST", "/v1/backup/settings", list[str], json=backup)
+
+    async def get_task_history(self, ref: str, *, tenant: str | None = None) -> TaskHistory:
+        """Return a task with its runs, cursor, coverage and dead letters, in the form that `import_tasks` takes."""
+        return await self._get(TaskHistory, "tasks", ref, "history", tenant=tenant)
+
+    async def import_tasks(self, request: ImportRequest) -> list[ImportResult]:
+        """Create tasks from histories that come from a backup or another mesh. Return one result for each."""
+        return await self.request("POST", "/v1/imports", list[ImportResult], json=request)
+
+    def verify_data(self, *, repair: bool = False, deep: bool = False) -> AsyncIterator[VerifyLine]:
+        """Check the logs, replicas and published files of the mesh. Yield progress, findings, and finally a summary.
+
+        `repair` fixes the differences that can be fixed. `deep` reads every published file and compares its checksum.
+        """
+        return self.stream_lines("POST", "/v1/verify", VerifyLine, query={"repair": repair, "deep": deep})
+
+    async def apply_retention(
+        self, *, task: str | None = None, tenant: str | None = None, plan: bool = False
+    ) -> list[DeletionReport]:
+        """Delete what the retention rules no longer keep. `task` limits this to a name, an id or a pattern.
+
+        The nodes read every file of the sinks, so create the client with a long `timeout`.
+        """
+        body, query = {"task": task, "plan": plan}, {"tenant": tenant}
+        return await self.request("POST", "/v1/retention", list[DeletionReport], json=body, query=query)
+
+    async def erase_records(
+        self,
+        field: str,
+        values: Iterable[str],
+        *,
+        task: str | None = None,
+        tenant: str | None = None,
+        plan: bool = False,
+    ) -> list[DeletionReport]:
+        """Permanently delete the records whose `field` equals one of `values` from sinks and dead letters.
+
+        Values are compared as exact text. See `apply_retention` for `task` and the timeout.
+        """
+        body, query = {"field": field, "values": list(values), "task": task, "plan": plan}, {"tenant": tenant}
+        return await self.request("POST", "/v1/erasures", list[DeletionReport], json=body, query=query)
+
+    async def _get(self, shape: type[T], *segments: str, **query: QueryValue) -> T:
+        return await self.request("GET", _build_path(*segments), shape, query=query)
 
 
-def encode(value: Any) -> bytes:
-    return msgspec.json.encode(value)
-
-
-def _path(ref: str, *parts: str) -> str:
-    return "/".join(("/v1/tasks", quote(ref, safe=""), *parts))
+def _build_path(*segments: str) -> str:
+    """Build a path below /v1 from segments, which may contain any character."""
+    return "/v1/" + "/".join(quote(segment, safe="") for segment in segments)

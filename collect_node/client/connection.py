@@ -1,9 +1,6 @@
-"""Sends requests to any node that answers.
+"""Sends a request to the first node that answers, and fails over to the next one.
 
-The client knows the nodes that it was given and those that /v1/cluster lists. If a node does not answer, or
-reports that it cannot serve the request now, the client asks the next one. A change carries the same
-Idempotency-Key in every attempt, so it happens only once. A client that knows several nodes repeats a change until
-its timeout, so that the change outlasts a restart of all of them.
+aiohttp is imported by the first request, because importing it takes longer than the rest of `collect --help`.
 """
 
 import asyncio
@@ -13,58 +10,56 @@ import itertools
 import ssl
 import time
 import uuid
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Self, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Self, TypedDict, TypeVar, Unpack
 from urllib.parse import urlencode, urlsplit
 
-import aiohttp
 import msgspec
-from yarl import URL
 
-from collect_node.client import tokens
 from collect_node.client.sse import read_frames
-from collect_node.schema.cluster import Cluster, Event, Node
+from collect_node.client.tokens import find_token
+from collect_node.plugin.hosts import is_loopback
+from collect_node.schema.cluster import Event, Node
 from collect_node.schema.tasks import Problem
-from node.address import is_loopback
+
+if TYPE_CHECKING:
+    import aiohttp
 
 T = TypeVar("T")
-Filter = Mapping[str, str | int | Sequence[str] | None]
-"""Query parameters. None is left out; a sequence is joined with commas."""
+QueryValue = str | int | list[str] | None
+Query = Mapping[str, QueryValue]
+"""Query parameters. None, False and an empty list are left out. A list is joined with commas."""
 
 CONNECT_TIMEOUT = 3.0
 """Seconds to connect. A host that is switched off does not answer at all."""
 TIMEOUT = 20.0
-"""Seconds for a whole answer. A submit may wait for a second disk, and a list for every node."""
-SILENCE = 40.0
-"""Seconds without an event or heartbeat after which a stream counts as broken. Heartbeats come every 15 s."""
-LONG_SILENCE = 130.0
-"""Seconds without a line in a long answer. A node that does not answer another node is reported after 60 s."""
-ROUNDS = 3
+"""Seconds for a whole response. A submit may wait for a second disk, and a list for every node."""
+STREAM_TIMEOUT = 40.0
+"""Seconds without data after which a download or an event stream counts as broken. Heartbeats come every 15 s."""
+LINE_TIMEOUT = 130.0
+"""Seconds to wait for the next line of a streamed response. A node reports a silent peer after 60 s."""
+MIN_ROUNDS = 3
 """How often all known nodes are tried, at least, before a request fails."""
-PAUSE = 0.2
-"""Seconds between two rounds; doubles after each round, up to three times."""
-NEXT_NODE = frozenset({502, 503, 504, 507})
+RETRY_DELAY = 0.2
+"""Seconds between two rounds. It doubles after each round, up to three times."""
+FAILOVER_STATUSES = frozenset({502, 503, 504, 507})
 """Status codes after which another node may succeed."""
-FULL = 507
-"""The disk is full. Waiting does not help, but another node may have space."""
-CONNECTION_ERRORS = (
-    aiohttp.ClientConnectionError,
-    aiohttp.ClientPayloadError,
-    aiohttp.ClientResponseError,
-    TimeoutError,
-)
-"""Errors which mean that a node does not answer, or stopped answering."""
-NOT_SENT = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
-"""The connection errors after which the node cannot have seen the request."""
+DISK_FULL = 507
+"""Waiting does not help after this status, but another node may have space."""
 NOT_BEGUN = (":stopping", ":busy", ":no-api")
-"""The problem types that mean the node refused the request before acting on it."""
+"""The problem types which mean that the node refused the request before acting on it."""
 NDJSON = "application/x-ndjson"
 
 
 class ProblemError(Exception):
-    """The mesh refused the request. `problem` says why; `retry_after`: seconds until a retry makes sense."""
+    """The mesh refused a request.
+
+    Attributes:
+        problem: The HTTP status, the reason, and each invalid field of the request.
+        retry_after: Seconds after which a retry may succeed, or None if the node did not say.
+    """
 
     def __init__(self, problem: Problem, *, retry_after: float | None = None) -> None:
         super().__init__(problem.detail)
@@ -73,17 +68,35 @@ class ProblemError(Exception):
 
 
 class Unreachable(Exception):
-    """No known node answered. `urls`: the nodes tried. The message contains the last reason."""
+    """None of the nodes in `urls` answered. The message says why, and whether a change may have been carried out."""
 
     def __init__(self, urls: Sequence[str], reason: str) -> None:
         super().__init__(f"no node answers at {', '.join(urls)}: {reason}")
         self.urls = list(urls)
 
 
-class Parts(TypedDict, total=False):
-    """Optional parts of a request. `key`: its Idempotency-Key; a change without one gets a new one."""
+class _NoResponse(Exception):
+    """One node did not answer, or stopped answering. `sent` is true if it may have received the request."""
 
-    query: Filter
+    def __init__(self, reason: str, *, sent: bool = True) -> None:
+        super().__init__(reason)
+        self.sent = sent
+
+
+class RequestOptions(TypedDict, total=False):
+    """The optional parts of a request.
+
+    Attributes:
+        query: The query parameters.
+        json: A value to send as the JSON body.
+        body: A body that is already encoded, in place of `json`.
+        media: The content type of `body`. The default is JSON.
+        key: The Idempotency-Key. A request that changes something gets a random one by default.
+        if_match: The revision for the header If-Match.
+    """
+
+    query: Query
+    json: Any
     body: bytes
     media: str
     key: str | None
@@ -91,14 +104,25 @@ class Parts(TypedDict, total=False):
 
 
 class Connection:
-    """Sends each request to the first known node that answers.
+    """Sends requests to a mesh. Use it with `async with`, or call `close`.
 
-    `token`: not needed for a node that the same user runs on this host.
+    If a node does not answer, or cannot serve the request now, the request goes to the next node. A change carries
+    the same Idempotency-Key in every attempt, so it takes effect only once. If several nodes are known, a change is
+    retried for up to 20 seconds, which outlasts a restart of all of them.
+
+    Args:
+        urls: The URL of one node, or the URLs of several nodes in the order in which to try them.
+        token: The bearer token. You need none for a node that the same user runs on this host.
+        timeout: Seconds to wait for the response of one node.
+        tls: The context for https URLs. By default, the certificates that the system trusts.
+
+    Raises:
+        ValueError: `urls` is empty.
     """
 
     def __init__(
         self,
-        urls: Sequence[str],
+        urls: str | Sequence[str],
         token: str | None = None,
         *,
         timeout: float = TIMEOUT,
@@ -106,12 +130,13 @@ class Connection:
     ) -> None:
         if not urls:
             raise ValueError("the client needs the URL of at least one node")
+        urls = [urls] if isinstance(urls, str) else urls
         self._urls = [(url if "://" in url else f"http://{url}").rstrip("/") for url in urls]
         self._token = token
-        self._found_at = () if token else tuple(self._urls)
-        """Where to look for the token. It changes with the key of the mesh."""
-        self._timeout = aiohttp.ClientTimeout(total=timeout, sock_connect=min(CONNECT_TIMEOUT, timeout))
-        self._patience = min(timeout, TIMEOUT)
+        self._token_urls = () if token else tuple(self._urls)
+        """The local nodes whose token is read for each request, because it changes with the key of the mesh."""
+        self._timeout = timeout
+        self._retry_period = min(timeout, TIMEOUT)
         self._tls = tls
         self._session: aiohttp.ClientSession | None = None
         self.answered_by: str | None = None
@@ -119,189 +144,191 @@ class Connection:
 
     @property
     def _headers(self) -> dict[str, str]:
-        self._token = _local_token(self._found_at) or self._token
+        self._token = _find_local_token(self._token_urls) or self._token
         return {"Authorization": f"Bearer {self._token}"} if self._token else {}
 
     @property
     def urls(self) -> list[str]:
-        """The known nodes, in the order in which they are asked."""
+        """The URLs of the known nodes, in the order in which they are tried."""
         return list(self._urls)
 
     @property
     def url(self) -> str:
-        """The node that answered last. It is asked first."""
+        """The URL of the node that answered last. The next request tries it first."""
         return self._urls[0]
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def close(self) -> None:
+        """Close the HTTP connections. A later request opens new ones."""
         if self._session is not None:
             await self._session.close()
             self._session = None
 
-    def _note(self, cluster: Cluster) -> None:
-        """Add the live nodes of this answer to the end of the list."""
-        near = urlsplit(self._urls[0])
-        for node in cluster.nodes:
-            url = _url_of(node, near.scheme, local=is_loopback(near.hostname or ""))
-            if url and url not in self._urls:
-                self._urls.append(url)
+    async def request(self, method: str, path: str, shape: type[T], **options: Unpack[RequestOptions]) -> T:
+        """Send any request to the API, for example `request("GET", "/v1/health", dict)`.
 
-    async def request(self, method: str, path: str, shape: type[T], **parts: Unpack[Parts]) -> T:
-        """The answer of the first node that gives one. Raises ProblemError or Unreachable."""
-        headers = {**self._headers}
+        Args:
+            method: The HTTP method.
+            path: The path, percent-encoded.
+            shape: The type into which the JSON response is decoded.
+            **options: See `RequestOptions`.
+
+        Raises:
+            ProblemError: The mesh refused the request.
+            Unreachable: No node answered.
+        """
+        headers = self._headers
         if method != "GET":
-            headers["Idempotency-Key"] = parts.get("key") or uuid.uuid4().hex
-            headers["Content-Type"] = parts.get("media", "application/json")
-        revision = parts.get("if_match")
-        if revision is not None:
+            headers["Idempotency-Key"] = options.get("key") or uuid.uuid4().hex
+            headers["Content-Type"] = options.get("media", "application/json")
+        if (revision := options.get("if_match")) is not None:
             headers["If-Match"] = f'"{revision}"'
-        body = await self._ask(method, path + _query(parts.get("query", {})), headers, parts.get("body"))
-        return decode_answer(body, shape)
+        body = msgspec.json.encode(options["json"]) if "json" in options else options.get("body")
+        path += _format_query(options.get("query", {}))
+        return _decode_response(await self._try_nodes(method, path, headers, body), shape)
 
-    async def _ask(self, method: str, path: str, headers: dict[str, str], body: bytes | None) -> bytes:
-        """A partitioned node may not know a new task. So its 404 for a change is final only if no other node can have
-        made that change.
+    async def _try_nodes(self, method: str, path: str, headers: dict[str, str], body: bytes | None) -> bytes:
+        """Try all nodes in turn, for several rounds, and return the body of the first successful response.
+
+        A partitioned node may not know a new task. So its 404 for a change is final only if no other node can have
+        made that change. `unsure` holds the nodes that may have.
         """
         failure: ProblemError | None = None
-        reason, unsure, missing = "", set[str](), dict[str, ProblemError]()
-        end = time.monotonic() + (self._patience if method != "GET" and len(self._urls) > 1 else 0.0)
+        reason, unsure, not_found = "", set[str](), dict[str, ProblemError]()
+        deadline = time.monotonic() + (self._retry_period if method != "GET" and len(self._urls) > 1 else 0.0)
         for rounds in itertools.count(1):
-            full = 0
+            full_disks = 0
             for url in self.urls:
                 try:
-                    answer = await self._send(method, url + path, headers, body)
-                except CONNECTION_ERRORS as error:
-                    reason = _reason(error)
-                    if not isinstance(error, NOT_SENT):
+                    with _translate_errors():
+                        async with await self._send(method, url + path, headers, body) as response:
+                            content = await response.read()
+                except _NoResponse as error:
+                    reason = str(error)
+                    if error.sent:
                         unsure.add(url)
                 except ProblemError as error:
-                    if error.problem.status not in NEXT_NODE:
+                    if error.problem.status not in FAILOVER_STATUSES:
                         unsure.discard(url)
-                        doubt = _doubt(method, unsure)
+                        doubt = _describe_doubt(method, unsure)
                         if error.problem.status == 404 and doubt:
-                            missing[url] = error
+                            not_found[url] = error
                             continue
-                        self._prefer(url)
-                        raise _in_doubt(error, doubt) from None
-                    if error.problem.status != FULL and not error.problem.type.endswith(NOT_BEGUN):
+                        self._try_first(url)
+                        raise _add_doubt(error, doubt) from None
+                    if error.problem.status != DISK_FULL and not error.problem.type.endswith(NOT_BEGUN):
                         unsure.add(url)
                     failure = error
-                    full += error.problem.status == FULL
+                    full_disks += error.problem.status == DISK_FULL
                 else:
-                    self._prefer(url)
-                    return answer
-            if full == len(self._urls) or (pause := pause_after(rounds, end - time.monotonic())) is None:
+                    self._try_first(url)
+                    return content
+            delay = compute_retry_delay(rounds, deadline - time.monotonic())
+            if delay is None or full_disks == len(self._urls):
                 break
-            await asyncio.sleep(pause)
-        doubt = _doubt(method, unsure)
-        raise _in_doubt(failure, doubt) if failure else self._unreachable(reason + doubt, missing)
+            await asyncio.sleep(delay)
+        doubt = _describe_doubt(method, unsure)
+        if failure:
+            raise _add_doubt(failure, doubt)
+        answers = "".join(f"; {url} answers: {error}" for url, error in not_found.items())
+        silent = [url for url in self._urls if url not in not_found]
+        raise Unreachable(silent or self._urls, reason + doubt + answers)
 
-    def _unreachable(self, reason: str, missing: Mapping[str, ProblemError]) -> Unreachable:
-        """`missing`: the nodes that did answer, with a 404 that was not final."""
-        silent = [url for url in self._urls if url not in missing]
-        answers = "".join(f"; {url} answers: {error}" for url, error in missing.items())
-        return Unreachable(silent or self._urls, reason + answers)
+    async def _send(
+        self, method: str, url: str, headers: dict[str, str], body: bytes | None = None, *, idle: float = 0.0
+    ) -> "aiohttp.ClientResponse":
+        """Send a request to one node, and return its open response. Raises ProblemError if the node refuses.
 
-    async def _send(self, method: str, url: str, headers: dict[str, str], body: bytes | None) -> bytes:
-        # A file is sent in pieces; large raw bytes would block the event loop.
-        data = None if body is None else io.BytesIO(body)
-        async with self._open().request(
+        With `idle`, the response may take any time, but may not pause for longer than this many seconds.
+        """
+        import aiohttp
+        from yarl import URL
+
+        if self._session is None:
+            connector = aiohttp.TCPConnector(limit=0, ssl=self._tls or True)
+            self._session = aiohttp.ClientSession(connector=connector)
+        if idle:
+            timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT, sock_read=idle)
+        else:
+            timeout = aiohttp.ClientTimeout(self._timeout, sock_connect=min(CONNECT_TIMEOUT, self._timeout))
+        response = await self._session.request(
             method,
             URL(url, encoded=True),
             headers=headers,
-            data=data,
-            timeout=self._timeout,
+            data=None if body is None else io.BytesIO(body),  # large raw bytes would block the event loop
+            timeout=timeout,
             allow_redirects=False,
             middlewares=(_send_once,) if method in ("PUT", "DELETE") else (),
-        ) as response:
-            content = await response.read()
-            self.answered_by = response.headers.get("X-Collect-Node")
-            if response.status >= 300:
-                raise _problem(response, content)
-            return content
+        )
+        self.answered_by = response.headers.get("X-Collect-Node")
+        if response.status >= 300:
+            async with response:
+                raise _decode_problem(response, await response.read())
+        return response
 
-    async def download(self, path: str, file: Path, *, query: Filter) -> None:
-        """Write the answer to a file. If a node fails midway, start again with the next one."""
-        reason = ""
+    async def download_file(self, path: str, file: Path, *, query: Query) -> None:
+        """Write the response to a GET request into `file`. If a node fails midway, start again with the next one."""
+        reason, path = "", path + _format_query(query)
         for url in self.urls:
             try:
-                await self._download(URL(url + path + _query(query), encoded=True), file)
-            except CONNECTION_ERRORS as error:
-                reason = _reason(error)
+                with _translate_errors():
+                    async with await self._send(
+                        "GET", url + path, self._headers, idle=STREAM_TIMEOUT
+                    ) as response:
+                        with file.open("wb") as target:
+                            async for chunk in response.content.iter_any():
+                                target.write(chunk)
+            except _NoResponse as error:
+                reason = str(error)
             else:
-                self._prefer(url)
+                self._try_first(url)
                 return
         raise Unreachable(self._urls, reason)
 
-    async def _download(self, url: URL, file: Path) -> None:
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT, sock_read=SILENCE)
-        async with self._open().get(url, headers=self._headers, timeout=timeout) as response:
-            if response.status != 200:
-                raise _problem(response, await response.read())
-            with file.open("wb") as target:
-                async for chunk in response.content.iter_any():
-                    target.write(chunk)
-
-    async def lines(self, method: str, path: str, shape: type[T], *, query: Filter) -> AsyncIterator[T]:
-        """Yield the lines of a long answer as they arrive. Once a node has begun, no other node is asked."""
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT, sock_read=LONG_SILENCE)
+    async def stream_lines(self, method: str, path: str, shape: type[T], *, query: Query) -> AsyncIterator[T]:
+        """Yield each JSON line of a long response as a `shape`. Once a node answers, there is no failover."""
         headers = {**self._headers, "Content-Type": "application/json", "Accept": NDJSON}
-        reason = ""
+        reason, path, begun = "", path + _format_query(query), False
         for url in self.urls:
-            begun = False
             try:
-                async with self._open().request(
-                    method, URL(url + path + _query(query), encoded=True), headers=headers, timeout=timeout
-                ) as response:
-                    if response.status != 200:
-                        raise _problem(response, await response.read())
-                    self._prefer(url)
-                    begun = True
-                    async for line in response.content:
-                        yield decode_answer(line, shape)
-                    return
-            except CONNECTION_ERRORS as error:
-                reason = _reason(error)
+                with _translate_errors():
+                    async with await self._send(method, url + path, headers, idle=LINE_TIMEOUT) as response:
+                        self._try_first(url)
+                        begun = True
+                        async for line in response.content:
+                            yield _decode_response(line, shape)
+                        return
+            except _NoResponse as error:
+                reason = str(error)
                 if begun:
                     break
         raise Unreachable(self._urls, reason)
 
-    def _open(self) -> aiohttp.ClientSession:
-        if self._session is None:
-            connector = aiohttp.TCPConnector(limit=0, ssl=self._tls or True)
-            self._session = aiohttp.ClientSession(connector=connector)
-        return self._session
+    async def stream_events(
+        self, *, task: str | None = None, after: str | None = None
+    ) -> AsyncIterator[Event]:
+        """Yield the events of the mesh as they happen, without end. If a node fails, continue through another.
 
-    def _prefer(self, url: str) -> None:
-        """Ask this node first from now on: those before it did not answer."""
-        if self._urls[0] != url:
-            self._urls.remove(url)
-            self._urls.insert(0, url)
+        An event of the kind "reset" means that events may have been missed, so read the current state again.
 
-    def _demote(self, url: str) -> None:
-        """Ask this node last from now on."""
-        self._urls.remove(url)
-        self._urls.append(url)
+        Args:
+            task: Only the events of this task.
+            after: The id of the last event that you have seen. By default the stream starts now.
 
-    async def events(self, *, task: str | None = None, after: str | None = None) -> AsyncIterator[Event]:
-        """Yield the events of the mesh for ever, starting now or after the event `after`.
-
-        If a node fails, the stream continues through another. Kind "reset" means that events may be missing:
-        fetch the current state again. Raises ProblemError, and Unreachable when no node has answered for
-        several rounds.
+        Raises:
+            ProblemError: The mesh refused the request.
+            Unreachable: No node has answered for three rounds.
         """
         failures, broken = 0, False
         while True:
             url = self._urls[0]
             try:
-                async for event in self._stream(url, task, after):
+                async for event in self._read_events(url, task, after):
                     failures = 0
                     if broken and after is None:
                         yield Event(id="", kind="reset", data={"reason": "the stream was interrupted"})
@@ -310,126 +337,63 @@ class Connection:
                         after = event.id or after
                         yield event
                 reason = "the node ended the stream"
-            except CONNECTION_ERRORS as error:
-                reason = _reason(error)
-            except ProblemError as error:
-                if error.problem.status not in NEXT_NODE:
+            except (_NoResponse, ProblemError) as error:
+                if isinstance(error, ProblemError) and error.problem.status not in FAILOVER_STATUSES:
                     raise
                 reason = str(error)
             failures, broken = failures + 1, True
-            self._demote(url)
-            if failures >= ROUNDS * len(self._urls):
+            self._urls.remove(url)
+            self._urls.append(url)
+            if failures >= MIN_ROUNDS * len(self._urls):
                 raise Unreachable(self._urls, reason)
-            await asyncio.sleep(PAUSE)
+            await asyncio.sleep(RETRY_DELAY)
 
-    async def _stream(self, url: str, task: str | None, after: str | None) -> AsyncIterator[Event | None]:
+    async def _read_events(
+        self, url: str, task: str | None, after: str | None
+    ) -> AsyncIterator[Event | None]:
+        """Yield the events that one node sends, and None for each heartbeat."""
         headers = {**self._headers, "Accept": "text/event-stream"}
         if after is not None:
             headers["Last-Event-ID"] = after
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT, sock_read=SILENCE)
-        address = URL(url + "/v1/events" + _query({"scope": "cluster", "task": task}), encoded=True)
-        async with self._open().get(address, headers=headers, timeout=timeout) as response:
-            if response.status != 200:
-                raise _problem(response, await response.read())
-            self.answered_by = response.headers.get("X-Collect-Node")
-            async for frame in read_frames(response.content.iter_any()):
-                yield (
-                    None
-                    if frame is None
-                    else Event(id=frame.id, kind=frame.kind, data=decode_answer(frame.data, dict[str, Any]))
-                )
+        url += "/v1/events" + _format_query({"scope": "cluster", "task": task})
+        with _translate_errors():
+            async with await self._send("GET", url, headers, idle=STREAM_TIMEOUT) as response:
+                async for frame in read_frames(response.content.iter_any()):
+                    if frame is None:
+                        yield None
+                    else:
+                        yield Event(
+                            id=frame.id, kind=frame.kind, data=_decode_response(frame.data, dict[str, Any])
+                        )
+
+    def _try_first(self, url: str) -> None:
+        self._urls.remove(url)
+        self._urls.insert(0, url)
+
+    def _add_nodes(self, nodes: Iterable[Node]) -> None:
+        """Append the URLs of the live nodes that this client can reach."""
+        current = urlsplit(self.url)
+        for node in nodes:
+            url = _find_api_url(node, current.scheme, local=is_loopback(current.hostname or ""))
+            if url and url not in self._urls:
+                self._urls.append(url)
 
 
-def pause_after(rounds: int, left: float) -> float | None:
-    """Seconds until all nodes are asked again, or None to give up. `left`: seconds that the request may still take."""
-    pause = PAUSE * (1 << min(rounds - 1, 3))
-    return pause if rounds < ROUNDS or pause < left else None
+def compute_retry_delay(rounds: int, seconds_left: float) -> float | None:
+    """Return the seconds to wait after `rounds` failed rounds through all nodes, or None to give up."""
+    delay = RETRY_DELAY * (1 << min(rounds - 1, 3))
+    return delay if rounds < MIN_ROUNDS or delay < seconds_left else None
 
 
-def _local_token(urls: Sequence[str]) -> str | None:
-    """The token of the first of these nodes that this user runs here. None if a node is on another host."""
+def _find_local_token(urls: Sequence[str]) -> str | None:
+    """Return the token of the first node that this user runs here, or None if any node is on another host."""
     if not all(is_loopback(urlsplit(url).hostname or "") for url in urls):
         return None
-    return next(filter(None, map(tokens.find, urls)), None)
+    return next(filter(None, map(find_token, urls)), None)
 
 
-def decode_answer(body: bytes, shape: type[T]) -> T:
-    """Decode the answer as `shape`. Raises ProblemError if the sender is not a node."""
-    try:
-        return msgspec.json.decode(body, type=shape)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise ProblemError(
-            _unexpected(200, f"the answer does not come from a collect-node: {error}; check the URL")
-        ) from None
-
-
-def _doubt(method: str, unsure: set[str]) -> str:
-    """`unsure`: the nodes that may have got the request."""
-    return "; the request may have been carried out" if unsure and method != "GET" else ""
-
-
-def _in_doubt(failure: ProblemError, doubt: str) -> ProblemError:
-    """Add the doubt to a refusal, unless the refusal already says that something has changed."""
-    if not failure.problem.state_changed:
-        failure.problem.detail += doubt
-    return ProblemError(failure.problem, retry_after=failure.retry_after)
-
-
-async def _send_once(
-    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
-) -> aiohttp.ClientResponse:
-    """After these errors aiohttp would send the request again, and hide that the node may have got it."""
-    try:
-        return await send(request)
-    except NOT_SENT:
-        raise
-    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
-        raise aiohttp.ClientConnectionError(_reason(error)) from error
-
-
-def _reason(error: Exception) -> str:
-    if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        return f"{error}; set SSL_CERT_FILE to a PEM file with the certificates to trust"
-    if isinstance(error, aiohttp.ClientResponseError):  # its own text quotes the bytes that came instead
-        return "the port does not speak HTTP; use the node's HTTP port, not a mesh port"
-    if isinstance(error, aiohttp.ClientConnectorError) and error.errno == errno.ECONNREFUSED:
-        return "connection refused"
-    return str(error) or type(error).__name__
-
-
-def _problem(response: aiohttp.ClientResponse, content: bytes) -> ProblemError:
-    try:
-        problem = msgspec.json.decode(content, type=Problem)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        problem = _unexpected(
-            response.status,
-            f"{response.url.origin()} answered {response.status} {response.reason}, "
-            "but is not a collect-node; check the URL",
-        )
-    after = response.headers.get("Retry-After", "")
-    return ProblemError(problem, retry_after=float(after) if after.isdigit() else None)
-
-
-def _unexpected(status: int, detail: str) -> Problem:
-    return Problem(type="about:blank", title="Unexpected answer", status=status, detail=detail)
-
-
-def _query(given: Filter) -> str:
-    pairs = [(name, _text(value)) for name, value in given.items() if value is not None]
-    return "?" + urlencode(pairs) if pairs else ""
-
-
-def _text(value: str | int | Sequence[str]) -> str:
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    return str(value) if isinstance(value, str | int) else ",".join(value)
-
-
-def _url_of(node: Node, scheme: str, *, local: bool) -> str | None:
-    """The URL of this node's API as seen from here, or None.
-
-    `local`: the client uses loopback, so the node's loopback address is reachable.
-    """
+def _find_api_url(node: Node, scheme: str, *, local: bool) -> str | None:
+    """Return the URL of a live node's API, or None. A loopback address counts only if the client is `local` too."""
     address = node.addresses.get("http")
     if not address or node.state != "alive":
         return None
@@ -438,3 +402,77 @@ def _url_of(node: Node, scheme: str, *, local: bool) -> str | None:
     if host in {"", "0.0.0.0", "::"} or (is_loopback(host) and not local):  # noqa: S104 -- not bound, refused
         return None
     return url.rstrip("/")
+
+
+def _format_query(query: Query) -> str:
+    pairs = {}
+    for name, value in query.items():
+        if value is True:
+            pairs[name] = "true"
+        elif value is not None and value is not False and value != []:
+            pairs[name] = ",".join(value) if isinstance(value, list) else str(value)
+    return "?" + urlencode(pairs) if pairs else ""
+
+
+@contextmanager
+def _translate_errors() -> Iterator[None]:
+    """Raise _NoResponse in place of the errors which mean that a node does not answer, or stopped answering."""
+    import aiohttp
+
+    try:
+        yield
+    except aiohttp.ClientConnectorCertificateError as error:
+        reason = f"{error}; set SSL_CERT_FILE to a PEM file with the certificates to trust"
+        raise _NoResponse(reason, sent=False) from error
+    except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+        reason = "connection refused" if error.errno == errno.ECONNREFUSED else str(error)
+        raise _NoResponse(reason or type(error).__name__, sent=False) from error
+    except aiohttp.ClientResponseError as error:  # its own text quotes the bytes that came instead
+        raise _NoResponse(
+            "the port does not speak HTTP; use the node's HTTP port, not a mesh port"
+        ) from error
+    except (aiohttp.ClientConnectionError, aiohttp.ClientPayloadError, TimeoutError) as error:
+        raise _NoResponse(str(error) or type(error).__name__) from error
+
+
+async def _send_once(
+    request: "aiohttp.ClientRequest", send: "aiohttp.ClientHandlerType"
+) -> "aiohttp.ClientResponse":
+    """Keep aiohttp from repeating a PUT or DELETE, which would hide that the node may have received it."""
+    with _translate_errors():
+        return await send(request)
+
+
+def _describe_doubt(method: str, unsure: set[str]) -> str:
+    return "; the request may have been carried out" if unsure and method != "GET" else ""
+
+
+def _add_doubt(failure: ProblemError, doubt: str) -> ProblemError:
+    """Append `doubt` to the text of a refusal, unless the refusal already says that something has changed."""
+    if not failure.problem.state_changed:
+        failure.problem.detail += doubt
+    return ProblemError(failure.problem, retry_after=failure.retry_after)
+
+
+def _decode_response(body: bytes, shape: type[T]) -> T:
+    try:
+        return msgspec.json.decode(body, type=shape)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        detail = f"the answer does not come from a collect-node: {error}; check the URL"
+        raise ProblemError(_build_unexpected_problem(200, detail)) from None
+
+
+def _decode_problem(response: "aiohttp.ClientResponse", content: bytes) -> ProblemError:
+    try:
+        problem = msgspec.json.decode(content, type=Problem)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        answer = f"{response.url.origin()} answered {response.status} {response.reason}"
+        problem = _build_unexpected_problem(
+            response.status, f"{answer}, but is not a collect-node; check the URL"
+        )
+    retry_after = response.headers.get("Retry-After", "")
+    return ProblemError(problem, retry_after=float(retry_after) if retry_after.isdigit() else None)
+
+
+def _build_unexpected_problem(status: int, detail: str) -> Problem:
+    return Problem(type="about:blank", title="Unexpected answer", status=status, detail=detail)

@@ -6,8 +6,8 @@ from typing import NamedTuple
 import msgspec
 
 
-class Frame(NamedTuple):
-    """One event. `id`: "" if the sender gave none. `data`: JSON text."""
+class EventFrame(NamedTuple):
+    """One server-sent event. `id` is empty if the sender gave none. `data` is JSON text."""
 
     id: str
     kind: str
@@ -17,15 +17,13 @@ class Frame(NamedTuple):
 HEARTBEAT = b": heartbeat\n\n"
 
 
-def encode_frame(frame: Frame) -> bytes:
-    """The event as bytes. `data` must be a single line, as JSON is."""
+def encode_frame(frame: EventFrame) -> bytes:
+    """Encode an event for the wire. Its `data` must not contain a line break."""
     return f"id: {frame.id}\nevent: {frame.kind}\ndata: ".encode() + frame.data + b"\n\n"
 
 
-async def read_frames(chunks: AsyncIterator[bytes]) -> AsyncIterator[Frame | None]:
-    """Yield the events of a stream as they arrive. None stands for a comment, which only shows that the
-    sender is alive.
-    """
+async def read_frames(chunks: AsyncIterator[bytes]) -> AsyncIterator[EventFrame | None]:
+    """Yield the events of a stream as they arrive. None stands for a heartbeat."""
     rest = b""
     async for chunk in chunks:
         *blocks, rest = (rest + chunk).split(b"\n\n")
@@ -33,7 +31,7 @@ async def read_frames(chunks: AsyncIterator[bytes]) -> AsyncIterator[Frame | Non
             yield _decode_frame(block)
 
 
-def _decode_frame(block: bytes) -> Frame | None:
+def _decode_frame(block: bytes) -> EventFrame | None:
     fields: dict[bytes, bytes] = {}
     for line in block.split(b"\n"):
         name, _, value = line.partition(b":")
@@ -41,8 +39,9 @@ def _decode_frame(block: bytes) -> Frame | None:
     if b"data" not in fields:
         return None
     kind = fields.get(b"event", b"message").decode(errors="replace")
-    return Frame(fields.get(b"id", b"").decode(errors="replace"), kind, fields[b"data"])
+    return EventFrame(fields.get(b"id", b"").decode(errors="replace"), kind, fields[b"data"])
 
 
-def frame_of(id_: str, kind: str, data: object) -> Frame:
-    return Frame(id_, kind, msgspec.json.encode(data))
+def build_frame(event_id: str, kind: str, data: object) -> EventFrame:
+    """Build an event whose data is `data` encoded as JSON."""
+    return EventFrame(event_id, kind, msgspec.json.encode(data))

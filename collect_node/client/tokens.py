@@ -1,4 +1,4 @@
-"""Where `collect` finds the API tokens of the nodes that its user runs on this host.
+"""Finds the API tokens of the nodes that the same user runs on this host, so that local clients need no token.
 
 Each node links its token file in `~/.local/state/collect/`, under the port of its API. The folder belongs to the user
 and nobody else can read it.
@@ -10,15 +10,15 @@ from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import quote, urlsplit
 
-from node.address import is_loopback
+from collect_node.plugin.hosts import is_loopback
 
 
-def remember(port: int, token_file: Path) -> Callable[[], None]:
-    """Link the token file of a node that starts. Returns a function that removes the link again.
+def link_token(port: int, token_file: Path) -> Callable[[], None]:
+    """Link the token file of the node whose API is at `port`. Return a function that removes the link again.
 
     Without a home folder nothing is linked, and clients must name the file.
     """
-    link = _link(port)
+    link = _get_link_path(port)
     target = str(token_file.absolute())
     with contextlib.suppress(OSError):
         link.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -26,35 +26,35 @@ def remember(port: int, token_file: Path) -> Callable[[], None]:
         draft.symlink_to(target)
         draft.replace(link)
 
-    def forget() -> None:
+    def remove_link() -> None:
         with contextlib.suppress(OSError):
             if str(link.readlink()) == target:
                 link.unlink()
 
-    return forget
+    return remove_link
 
 
-def find(url: str) -> str | None:
-    """The token of the node at this URL, if it runs on this host as this user."""
+def find_token(url: str) -> str | None:
+    """Return the token of the node at this URL, or None unless the node runs on this host as this user."""
     parts = urlsplit(url)
     if not is_loopback(parts.hostname or ""):
         return None
     try:
-        return _link(parts.port or 0).read_text("ascii").strip() or None
+        return _get_link_path(parts.port or 0).read_text("ascii").strip() or None
     except (OSError, ValueError):
         return None
 
 
-def _link(port: int) -> Path:
-    return folder() / f"{port}.token"
+def _get_link_path(port: int) -> Path:
+    return get_token_folder() / f"{port}.token"
 
 
-def folder() -> Path:
-    """This user's folder for tokens. Nobody else can read it."""
+def get_token_folder() -> Path:
+    """Return the path of this user's private folder for tokens. The folder may not exist yet."""
     state = os.environ.get("XDG_STATE_HOME") or Path(os.environ.get("HOME") or Path.home(), ".local", "state")
     return Path(state, "collect")
 
 
-def login_file(url: str) -> Path:
-    """The file that holds the token for the node at this URL."""
-    return folder() / f"{quote(url, safe='')}.login"
+def get_login_file(url: str) -> Path:
+    """Return the path of the file in which `collect login` keeps the token for the node at this URL."""
+    return get_token_folder() / f"{quote(url, safe='')}.login"

@@ -161,3 +161,12 @@ def normalize_pattern(pattern: str) -> str:
         return normalize_host(pattern, http=True)
     except InvalidHost:
         return parse_hosts(pattern)[0]
+
+
+def is_loopback(host: str) -> bool:
+    """Check whether a host name or IP address refers to this machine, such as `localhost` or `127.0.0.1`."""
+    host = host.strip("[]").lower().rstrip(".")
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

@@ -18,8 +18,9 @@ from pathlib import Path
 
 from aiohttp import web
 
+from collect_node.plugin.hosts import is_loopback
 from collect_node.schema.access import ROLES
-from node.address import host_of, is_loopback
+from node.address import host_of
 from node.api.access import TokenBearers, require_role, require_scope
 from node.api.context import CALLER, Caller
 from node.api.route import route_of

@@ -53,7 +53,7 @@ def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> in
 
         collect access list
     """
-    found = call(endpoint, lambda client: client.access_tokens())
+    found = call(endpoint, lambda client: client.list_access_tokens())
     emit(found, [_row(token) for token in found], output)
     return 0
 

@@ -127,7 +127,10 @@ def normal(
         undo: Mark the run as unusual again.
         tenant: The tenant of the task.
     """
-    call(endpoint, lambda client: client.control(task, "normal", {"run": run, "undo": undo}, tenant=tenant))
+    call(
+        endpoint,
+        lambda client: client.control_task(task, "normal", {"run": run, "undo": undo}, tenant=tenant),
+    )
     print(clean(f"the run of {task} counts as {'unusual again' if undo else 'normal'}"))
     return OK
 

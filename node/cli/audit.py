@@ -12,7 +12,7 @@ from node.cli.plan import change_lines
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 PAGE = 1000
 
@@ -63,12 +63,12 @@ def audit(
 
 async def _read(client: "Client", filters: dict[str, Any], limit: int) -> AuditPage:
     """Page back in time. A page may end within a millisecond, so the next page replaces the entries of that instant."""
-    found = page = await client.audit(**filters, limit=min(limit, PAGE))
+    found = page = await client.read_audit_log(**filters, limit=min(limit, PAGE))
     while (
         len(page.entries) == PAGE and len(found.entries) < limit and page.entries[0].at != page.entries[-1].at
     ):
         until = page.entries[0].at
-        page = await client.audit(**filters, until=until, limit=PAGE)
+        page = await client.read_audit_log(**filters, until=until, limit=PAGE)
         later = [entry for entry in found.entries if entry.at > until]
         found = AuditPage(entries=[*page.entries, *later][-limit:], missing=found.missing | page.missing)
     return found
@@ -91,7 +91,7 @@ def _row(entry: AuditEntry) -> dict[str, Any]:
 
 def _verify(output: Output, endpoint: Endpoint) -> int:
     """Exit code 1: a log was changed. 3: a node did not answer."""
-    found = call(endpoint, lambda client: client.check_audit())
+    found = call(endpoint, lambda client: client.check_audit_logs())
     rows = [
         {"node": each.node, "entries": each.entries, "result": "sound" if each.sound else each.reason}
         for each in found

@@ -7,7 +7,7 @@ from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 PAUSE = 0.01
 """Seconds between two requests, so that they measure the load instead of adding to it."""
@@ -42,21 +42,21 @@ class ControlLoad:
         client = self.client
         match self.chance.randrange(8 if self.ending else 6):
             case 0 | 1 | 2:
-                await self._timed("get", lambda: client.task(ref))
+                await self._timed("get", lambda: client.get_task(ref))
             case 3 | 4:
                 priority = self.chance.randrange(10)
-                await self._timed("priority", lambda: client.patch(ref, {"priority": priority}))
+                await self._timed("priority", lambda: client.update_task(ref, {"priority": priority}))
             case 5:
-                await self._timed("list", lambda: client.tasks(limit=100))
+                await self._timed("list", lambda: client.list_tasks(limit=100))
             case 6:
-                await self._timed("pause", lambda: client.control(ref, "pause"))
-                await self._timed("resume", lambda: client.control(ref, "resume"))
+                await self._timed("pause", lambda: client.control_task(ref, "pause"))
+                await self._timed("resume", lambda: client.control_task(ref, "resume"))
             case _:
-                await self._timed("cancel", lambda: client.control(ref, "cancel"))
+                await self._timed("cancel", lambda: client.control_task(ref, "cancel"))
 
     async def _timed(self, name: str, call: Callable[[], Awaitable[Any]]) -> None:
         """Time one call. A refusal counts as an answer: the task may have ended already."""
-        from collect_node.client.client import ProblemError
+        from collect_node import ProblemError
 
         start = perf_counter()
         try:

@@ -15,7 +15,7 @@ from node.cli.output import facts
 from node.cli.session import DEFAULT, Endpoint, call
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 POLL = 0.1
 COLUMNS = (
@@ -72,13 +72,13 @@ async def _measure(client: "Client", folder: str, rows: int, chance: random.Rand
         "source": {"plugin": "csv", "path": f"{folder}/rows.csv"},
         "sink": {"plugin": "jsonl", "path": f"{folder}/out"},
     }
-    task = await client.submit(spec)
+    task = await client.submit_task(spec)
     control = ControlLoad(client, [task.id], chance, ending=False)
     async with running(control):
         while task.state not in TERMINAL:
             await asyncio.sleep(POLL)
-            task = await client.task(task.id)
-    await client.delete(task.id)  # its files are removed, and `collect verify` would miss them
+            task = await client.get_task(task.id)
+    await client.delete_task(task.id)  # its files are removed, and `collect verify` would miss them
     written = task.run.records.written if task.run else 0
     shown = {"state": task.state, "reason": task.reason, "records": f"{written:,}"}
     seconds = run_seconds(task)

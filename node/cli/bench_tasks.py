@@ -18,7 +18,7 @@ from node.cli.output import facts
 from node.cli.session import DEFAULT, Endpoint, call
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 POLL = 0.25
 SAMPLE = 200
@@ -81,7 +81,7 @@ class Bench:
         self.achieved = 2
 
     async def run(self, total: int, batch: int, connections: int, timeout: float) -> int:  # noqa: ASYNC109
-        before = await self.client.cluster()
+        before = await self.client.get_cluster()
         bodies = [
             b"\n".join(map(line, range(start, min(start + batch, total)))) for start in range(0, total, batch)
         ]
@@ -110,7 +110,7 @@ class Bench:
 
     async def _submit_all(self, bodies: Sequence[bytes], urls: Sequence[str], connections: int) -> None:
         """Send all bodies through `connections` clients. Each client starts with a different node."""
-        from collect_node.client.client import Client
+        from collect_node import Client
 
         waiting = iter(bodies)
 
@@ -125,17 +125,17 @@ class Bench:
         await asyncio.gather(*map(work, range(connections)))
 
     async def _all_ended(self, wanted: int) -> None:
-        while ended(await self.client.cluster()) < wanted:
+        while ended(await self.client.get_cluster()) < wanted:
             await asyncio.sleep(POLL)
 
     async def _lost(self) -> list[str]:
         """The ids in a sample that no node knows, or whose tasks have not ended."""
-        from collect_node.client.client import ProblemError
+        from collect_node import ProblemError
 
         lost = []
         for ref in self.chance.sample(self.ids, min(SAMPLE, len(self.ids))):
             try:
-                if (await self.client.task(ref)).state not in TERMINAL:
+                if (await self.client.get_task(ref)).state not in TERMINAL:
                     lost.append(ref)
             except ProblemError:
                 lost.append(ref)

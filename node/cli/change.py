@@ -19,7 +19,7 @@ from node.spec.problems import InvalidSpec
 from node.spec.sinks import split_sinks
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 SECTIONS = {
     "priority": None,
@@ -50,8 +50,8 @@ def set_fields(
     wanted = _wanted(changes)
 
     async def work(client: "Client") -> list[tuple[Task, Task]]:
-        tasks = await client.named(ref, tenant=tenant)
-        return [(before, await client.patch(before.id, wanted)) for before in tasks]
+        tasks = await client.find_tasks(ref, tenant=tenant)
+        return [(before, await client.update_task(before.id, wanted)) for before in tasks]
 
     for before, after in call(endpoint, work):
         _print_changes(before, after)
@@ -109,14 +109,14 @@ def tasks_of(label: str, spec: dict[str, Any]) -> list[tuple[str, dict[str, Any]
 
 async def _losses(client: "Client", specs: list[tuple[str, dict[str, Any]]]) -> list[str]:
     """The changes of the tasks that would lose a cursor or a coverage."""
-    from collect_node.client.client import ProblemError
+    from collect_node import ProblemError
 
     lines = []
     for _, spec in specs:
         try:
             task = await known(client, spec)
-            if task and task.spec.get("mode", "full") != "full" and await client.runs(task.id):
-                (plan,) = await client.plan(spec)
+            if task and task.spec.get("mode", "full") != "full" and await client.list_runs(task.id):
+                (plan,) = await client.plan_task(spec)
                 lines += [f"{task.name}: {line}" for line in change_lines(plan.changes) if plan.anew]
         except ProblemError as error:
             if refusal_code(error.problem) != USAGE:  # errors in a file are reported when it is applied
@@ -126,7 +126,7 @@ async def _losses(client: "Client", specs: list[tuple[str, dict[str, Any]]]) -> 
 
 async def _tell_left(client: "Client", label: str, spec: dict[str, Any]) -> None:
     """Warn about sinks that are no longer in the file. Their tasks keep running."""
-    page = await client.tasks(name=f"{spec['name']}.*", tenant=spec.get("tenant", "default"))
+    page = await client.list_tasks(name=f"{spec['name']}.*", tenant=spec.get("tenant", "default"))
     for task in page.items:
         if task.name is not None and task.name.partition(".")[2] not in spec["sinks"]:
             remedy = f"`collect delete {task.name}` removes it"
@@ -156,17 +156,17 @@ def _value(text: str) -> Any:
 
 async def _apply(client: "Client", specs: list[tuple[str, dict[str, Any]]]) -> list[Failure]:
     """Returns the refusals."""
-    from collect_node.client.client import ProblemError
+    from collect_node import ProblemError
 
     refused: list[Failure] = []
     for label, spec in specs:
         try:
             before = await known(client, spec)
             if before is None:
-                task = await client.submit(spec)
+                task = await client.submit_task(spec)
                 print(f"{clean(task.name or task.id)}: submitted")
             else:
-                _print_changes(before, await client.replace(before.id, spec, if_match=before.revision))
+                _print_changes(before, await client.replace_task(before.id, spec, if_match=before.revision))
         except ProblemError as error:
             refused.append(refusal(label, error.problem))
     return refused
@@ -174,7 +174,7 @@ async def _apply(client: "Client", specs: list[tuple[str, dict[str, Any]]]) -> l
 
 async def known(client: "Client", spec: dict[str, Any]) -> Task | None:
     """The task that the file describes, if it exists."""
-    page = await client.tasks(name=spec["name"], tenant=spec.get("tenant", "default"))
+    page = await client.list_tasks(name=spec["name"], tenant=spec.get("tenant", "default"))
     return next((task for task in page.items if task.name == spec["name"]), None)
 
 

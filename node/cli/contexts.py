@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from collect_node.client.tokens import login_file
+from collect_node.client.tokens import get_login_file
 from node.cli.failures import USAGE, Failure
 
 DEFAULT_URL = "http://127.0.0.1:8700"
@@ -67,7 +67,7 @@ def target(
 def _login(urls: Sequence[str]) -> str | None:
     """The token of `collect login`, if it was for all of these nodes."""
     try:
-        tokens = {_token(login_file(url)) for url in urls}
+        tokens = {_token(get_login_file(url)) for url in urls}
     except Failure:
         return None
     return tokens.pop() if len(tokens) == 1 else None

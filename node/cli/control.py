@@ -21,7 +21,7 @@ from node.cli.show import Ending, emit_tasks, task_line
 from state.portions import in_portions
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 CONFLICT = 409
 """The status of a refusal that is due to the state of the task."""
@@ -217,7 +217,7 @@ def _each(ids: tuple[str, ...], request: Request) -> int:
     """Send one request per id. A refusal is reported and does not stop the others."""
 
     async def work(client: "Client") -> tuple[list[Task], list[str]]:
-        from collect_node.client.client import ProblemError
+        from collect_node import ProblemError
 
         done: list[Task] = []
         refused: list[str] = []
@@ -240,14 +240,14 @@ def _each(ids: tuple[str, ...], request: Request) -> int:
 
 async def _apply(client: "Client", ref: str, request: Request) -> list[Task]:
     """If a task has `sinks`, sinks in another state are left alone. So a retry affects only failed sinks."""
-    from collect_node.client.client import ProblemError
+    from collect_node import ProblemError
 
     done: dict[str, Task] = {}
     refused: ProblemError | None = None
-    for task in await client.named(ref, tenant=request.tenant):
+    for task in await client.find_tasks(ref, tenant=request.tenant):
         for arguments in _portions(request.arguments):
             try:
-                done[task.id] = await client.control(task.id, request.action, arguments)
+                done[task.id] = await client.control_task(task.id, request.action, arguments)
             except ProblemError as error:
                 refused = error
     if refused is not None and (not done or refused.problem.status != CONFLICT):
@@ -272,7 +272,7 @@ def _matching(selection: Selection, request: Request) -> int:
         name: getattr(selection, name) for name in ("state", "tenant", "name", "last_run")
     }
     if not selection.yes:
-        page = call(endpoint, lambda client: client.tasks(**filters, limit=1000))
+        page = call(endpoint, lambda client: client.list_tasks(**filters, limit=1000))
         page.items = [task for task in page.items if is_selected(task, action, selection.state)]
         if not (page.items or page.next):
             print("no task matches")
@@ -281,7 +281,7 @@ def _matching(selection: Selection, request: Request) -> int:
         more = "more than " if page.next else ""
         confirm(f"{action} {more}{len(page.items):,} tasks?")
     count = call(
-        endpoint, lambda client: client.control_many(action, request.arguments, **filters, all=selection.all)
+        endpoint, lambda client: client.control_tasks(action, request.arguments, **filters, all=selection.all)
     )
     print(f"{action}: applied to {count:,} tasks")
     return OK

@@ -6,15 +6,15 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from collect_node.plugin.hosts import is_loopback
 from collect_node.schema.cluster import Concern, Diagnosis
 from collect_node.schema.tasks import NO_NODE
-from node.address import is_loopback
 from node.cli.failures import FAILED, OK, UNREACHABLE, clean
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Output, call
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 WITHIN = 3.0
 
@@ -40,10 +40,10 @@ def doctor(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
 
 
 async def _examine(client: "Client") -> list[Diagnosis]:
-    from collect_node.client.client import Unreachable
+    from collect_node import Unreachable
 
     try:
-        health = (await client.cluster()).health
+        health = (await client.get_cluster()).health
     except Unreachable as error:
         tried = (_connect(url, str(error)) for url in error.urls)
         return [

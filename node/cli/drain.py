@@ -14,7 +14,7 @@ from node.cli.session import DEFAULT, Endpoint, Flag, call
 from node.cli.watch import PATIENCE, POLL, QUIET
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 
 class Display(Protocol):
@@ -92,7 +92,7 @@ async def _follow(client: "Client", node: Node, display: Display) -> Node:
                 f"node {node.name} does not report its progress; the drain continues if it is alive"
             )
         await asyncio.sleep(POLL)
-        found = next((one for one in (await client.cluster()).nodes if one.id == node.id), None)
+        found = next((one for one in (await client.get_cluster()).nodes if one.id == node.id), None)
         if found is None or found.state not in ("alive", "suspect"):
             state = found.state if found is not None else "gone"
             raise Failure(

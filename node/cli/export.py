@@ -30,7 +30,7 @@ def export(
         raise Failure(f"{file} exists; add --force to replace it", USAGE)
     part = file.with_name(f".{file.name}.{os.getpid()}.part")
     try:
-        call(endpoint, lambda client: client.export(ref, part, tenant=tenant))
+        call(endpoint, lambda client: client.export_records(ref, part, tenant=tenant))
         size = part.stat().st_size
         part.replace(file)
     except OSError as error:

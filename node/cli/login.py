@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from collect_node.client.tokens import login_file
+from collect_node.client.tokens import get_login_file
 from collect_node.schema.access import CreatedAccessToken, LoginCode, LoginStart
 from node.cli.contexts import target
 from node.cli.failures import OK, Failure, clean
@@ -17,7 +17,7 @@ from node.cli.session import DEFAULT, Endpoint, call
 from state.storage.durable import replace_file
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 WAIT = 300.0
 """Seconds that the user has to sign in."""
@@ -40,7 +40,7 @@ def login(*, port: int = 8750, endpoint: Endpoint = DEFAULT) -> int:
     with listener:
         made = call(endpoint, lambda client: _sign_in(client, listener))
     try:
-        for file in map(login_file, target(endpoint.url, None, endpoint.context).urls):
+        for file in map(get_login_file, target(endpoint.url, None, endpoint.context).urls):
             file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             replace_file(file, made.token.encode())
     except OSError as error:
@@ -61,7 +61,7 @@ def logout(*, endpoint: Endpoint = DEFAULT) -> int:
         collect logout
     """
     for url in target(endpoint.url, None, endpoint.context).urls:
-        login_file(url).unlink(missing_ok=True)
+        get_login_file(url).unlink(missing_ok=True)
     return OK
 
 

@@ -22,7 +22,7 @@ def cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
 
         collect cluster
     """
-    answer = call(endpoint, lambda client: client.cluster())
+    answer = call(endpoint, lambda client: client.get_cluster())
     rows = [node_row(node) for node in answer.nodes]
     if output == "table":
         print(_summary(answer))

@@ -11,7 +11,7 @@ from node.cli.restore import import_tasks
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, Ref, Tenant, call
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 POLL, STOP_WITHIN = 0.2, 120.0
 """Seconds between checks of a paused task, and seconds that its shards have to stop."""
@@ -33,7 +33,7 @@ def move(
     other = Endpoint(context=to)
     if _nodes(endpoint) & _nodes(other):
         raise Failure(f"--to {to}: the task is in this mesh already; name another context", USAGE)
-    tasks = call(endpoint, lambda client: client.named(ref, tenant=tenant))
+    tasks = call(endpoint, lambda client: client.find_tasks(ref, tenant=tenant))
     for task in tasks:
         _copy(task, endpoint, other, plan=True)
     for task in tasks:
@@ -42,7 +42,7 @@ def move(
 
 
 def _nodes(endpoint: Endpoint) -> set[str]:
-    return {node.id for node in call(endpoint, lambda client: client.cluster()).nodes}
+    return {node.id for node in call(endpoint, lambda client: client.get_cluster()).nodes}
 
 
 def _move(task: Task, source: Endpoint, target: Endpoint) -> str:
@@ -50,20 +50,22 @@ def _move(task: Task, source: Endpoint, target: Endpoint) -> str:
     try:
         paused = call(source, lambda client: _stop(client, task))
         _copy(task, source, target, plan=False)
-        call(source, lambda client: client.delete(task.id))
+        call(source, lambda client: client.delete_task(task.id))
     except Failure as failure:
         raise Failure(f"{failure}\n  the task may be paused now; repeat the command", failure.code) from None
-    moved = call(target, lambda client: client.control(task.id, "resume") if paused else client.task(task.id))
+    moved = call(
+        target, lambda client: client.control_task(task.id, "resume") if paused else client.get_task(task.id)
+    )
     return f"moved to {target.context}, {moved.state}"
 
 
 async def _stop(client: "Client", task: Task) -> bool:
     """Wait until no shard runs. Returns whether the task had to be paused for that."""
-    active = (await client.task(task.id)).state not in (*TERMINAL, "paused")
+    active = (await client.get_task(task.id)).state not in (*TERMINAL, "paused")
     if active:
-        await client.control(task.id, "pause")
+        await client.control_task(task.id, "pause")
     for _ in range(int(STOP_WITHIN / POLL)):
-        now = await client.task(task.id)
+        now = await client.get_task(task.id)
         if now.state in (*TERMINAL, "paused") and "still committing" not in (now.reason or ""):
             return active
         await asyncio.sleep(POLL)
@@ -128,9 +130,9 @@ def compare(
 async def _described(client: "Client", name: str | None, tenant: str | None) -> dict[tuple[str, str], Any]:
     """(tenant, name) -> what is compared."""
     found = {}
-    async for task in client.all_tasks(name=name or "?*", tenant=tenant):
+    async for task in client.iter_tasks(name=name or "?*", tenant=tenant):
         if task.name is not None:
-            coverage = await client.coverage(task.id)
+            coverage = await client.get_coverage(task.id)
             progress = {"state": task.state, "cursor": coverage.cursor, "covered": coverage.covered}
             found[task.tenant, task.name] = task.spec | progress
     return found

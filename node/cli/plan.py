@@ -11,7 +11,7 @@ from node.cli.output import emit, facts
 from node.cli.session import Endpoint, Output, call, exit_code
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 Specs = list[tuple[str, dict[str, Any]]]
 
@@ -45,12 +45,12 @@ async def _plans(
     client: "Client", specs: Specs, *, force: bool
 ) -> tuple[list[list[SubmitPlan]], list[Failure]]:
     """For each file the plans of its tasks, and the refusals."""
-    from collect_node.client.client import ProblemError
+    from collect_node import ProblemError
 
     plans, refused = list[list[SubmitPlan]](), list[Failure]()
     for label, spec in specs:
         try:
-            plans.append(await client.plan(spec, force=force))
+            plans.append(await client.plan_task(spec, force=force))
         except ProblemError as error:
             refused.append(refusal(label, error.problem))
     return plans, refused

@@ -26,7 +26,7 @@ def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> i
 
         collect plugins
     """
-    found = call(endpoint, lambda client: client.plugins())
+    found = call(endpoint, lambda client: client.list_plugins())
     rows = [
         {"kind": p["kind"], "name": p["name"], "version": p["version"], "options": _options(p)} for p in found
     ]

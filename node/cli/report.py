@@ -16,7 +16,7 @@ from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call
 from node.error_summary import causes
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 SLOWEST = 5
 ADVICE = {
@@ -71,8 +71,8 @@ def report(
 
 
 async def _gather(client: "Client", ref: str, wanted: str | None, tenant: str | None) -> Report:
-    task = await client.task(ref, tenant=tenant)
-    runs = await client.runs(task.id)
+    task = await client.get_task(ref, tenant=tenant)
+    runs = await client.list_runs(task.id)
     run = next((each for each in runs if each.id == wanted), None) if wanted else task.run
     if run is None:
         missing = (
@@ -81,13 +81,13 @@ async def _gather(client: "Client", ref: str, wanted: str | None, tenant: str | 
             else f"not run yet; `collect why {ref}` says why"
         )
         raise Failure(f"{ref} has {missing}", FAILED)
-    shards = await client.shards(task.id, run=run.id)
-    names = {node.id: node.name for node in (await client.cluster()).nodes}
+    shards = await client.list_shards(task.id, run=run.id)
+    names = {node.id: node.name for node in (await client.get_cluster()).nodes}
     others = [each for each in runs if each.id != run.id]
     good = [
         _between(each.started_at, each.finished_at) or 0.0 for each in others if each.state == "succeeded"
     ]
-    errors = causes(each for each in await client.errors(task.id) if each.run == run.id)
+    errors = causes(each for each in await client.list_errors(task.id) if each.run == run.id)
     earlier = Counter(each.error for each in others if each.error).most_common()
     return Report(
         task=task.name or task.id,

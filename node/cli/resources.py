@@ -13,7 +13,7 @@ from node.cli.session import DEFAULT, Endpoint, Output, call, seconds_of
 from node.spec.units import duration_text
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 Key = Annotated[str, Parameter(name="key", help="The rate_key of the target.")]
 Holder = Annotated[str, Parameter(name="holder", help="Your name for the permit.")]
@@ -52,7 +52,9 @@ def allocate(
         ttl: How long to hold the permit, from 1s to 1d.
         wait: How long to wait for it.
     """
-    from collect_node.client.client import ProblemError, encode
+    from msgspec.json import encode
+
+    from collect_node import ProblemError
 
     end = time.monotonic() + seconds_of("--wait", wait)
     query, body = {"tenant": tenant}, encode({"ttl": seconds_of("--ttl", ttl)})

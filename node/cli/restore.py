@@ -25,7 +25,7 @@ from node.cli.session import DEFAULT, Endpoint, Flag, Many, call, confirm
 from node.clock import wall_ms
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
     from node.backup.replay import Replay
     from node.backup.stores import Store
 
@@ -86,7 +86,7 @@ def restore(
         plan: Only say what would be done.
         yes: Do not ask.
     """
-    call(endpoint, lambda client: client.secrets())  # detect a wrong URL or token before the long read
+    call(endpoint, lambda client: client.list_secrets())  # detect a wrong URL or token before the long read
     replay = _read(backup, mesh, _identities(identity), _time(at))
     latest = _latest(replay, backup) if at and not prefix and sinks != "restored" else None
     found = list(_chosen(replay, latest, task, tenant, prefix))
@@ -260,7 +260,7 @@ def _tell(
 
     new = [one for one, answer in zip(found, planned, strict=True) if answer.result == "imported"]
     counts, unfinished = _counts(found, planned), sum(one.unfinished for one in new)
-    there = {secret.name for secret in call(endpoint, lambda client: client.secrets())}
+    there = {secret.name for secret in call(endpoint, lambda client: client.list_secrets())}
     secrets = ", ".join(sorted({name for one in new for name in one.secrets} - there))
     then = "they continue at once" if resume else "they wait for `collect resume`"
     ends = {

@@ -21,7 +21,7 @@ def list_secrets(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> i
 
         collect secrets list
     """
-    found = call(endpoint, lambda client: client.secrets())
+    found = call(endpoint, lambda client: client.list_secrets())
     rows = [
         {
             "name": secret.name,

@@ -14,7 +14,7 @@ from node.cli.failures import FAILED, OK, PARTLY, UNREACHABLE, USAGE, Failure, p
 from node.cli.output import Format
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 T = TypeVar("T")
 
@@ -54,13 +54,13 @@ def call(endpoint: Endpoint, work: Callable[["Client"], Awaitable[T]], *, timeou
     aim = target(endpoint.url, endpoint.token_file, endpoint.context)
 
     async def run() -> T:
-        from collect_node.client.client import Client
+        from collect_node import Client
         from collect_node.client.connection import TIMEOUT
 
         async with Client(aim.urls, aim.token, timeout=timeout or TIMEOUT) as client:
             return await work(client)
 
-    from collect_node.client.client import ProblemError, Unreachable
+    from collect_node import ProblemError, Unreachable
 
     try:
         return asyncio.run(run())

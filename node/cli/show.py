@@ -15,7 +15,7 @@ from node.error_summary import causes
 from node.spec.units import duration_text
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 PAGE = 1000
 NAMED = 8
@@ -75,7 +75,7 @@ async def _fetch(client: "Client", limit: int, filters: dict[str, Any]) -> tuple
     cursor: str | None = None
     while True:
         size = min(PAGE, limit - len(found)) if limit else PAGE
-        page = await client.tasks(**filters, limit=size, cursor=cursor)
+        page = await client.list_tasks(**filters, limit=size, cursor=cursor)
         found += page.items
         missing += page.missing
         cursor = page.next
@@ -120,7 +120,7 @@ def show(
 
 
 def _show_task(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
-    (task, *others), names = call(endpoint, with_names(lambda client: client.named(ref, tenant=tenant)))
+    (task, *others), names = call(endpoint, with_names(lambda client: client.find_tasks(ref, tenant=tenant)))
     if others:
         emit_tasks([task, *others], output)
     elif output == "table":
@@ -132,17 +132,17 @@ def _show_task(ref: str, tenant: str | None, output: Output, endpoint: Endpoint)
 
 
 def _show_spec(ref: str, tenant: str | None, _output: Output, endpoint: Endpoint) -> None:
-    task = call(endpoint, lambda client: client.task(ref, tenant=tenant))
+    task = call(endpoint, lambda client: client.get_task(ref, tenant=tenant))
     print(msgspec.json.format(msgspec.json.encode(task.spec), indent=2).decode())
 
 
 def _show_runs(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
-    found = call(endpoint, lambda client: client.runs(ref, tenant=tenant))
+    found = call(endpoint, lambda client: client.list_runs(ref, tenant=tenant))
     emit(found, [run_row(run) for run in found], output)
 
 
 def _show_shards(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
-    found, names = call(endpoint, with_names(lambda client: client.shards(ref, tenant=tenant)))
+    found, names = call(endpoint, with_names(lambda client: client.list_shards(ref, tenant=tenant)))
     rows = [shard_row(msgspec.to_builtins(shard)) for shard in found]
     if output == "table":
         rows = [{**row, "node": names.get(row["node"], row["node"])} for row in rows]
@@ -153,7 +153,7 @@ def with_names(ask: Callable[["Client"], Awaitable[T]]) -> Callable[["Client"], 
     """The answer, and the names of the nodes by their ids."""
 
     async def work(client: "Client") -> tuple[T, Names]:
-        return await ask(client), {node.id: node.name for node in (await client.cluster()).nodes}
+        return await ask(client), {node.id: node.name for node in (await client.get_cluster()).nodes}
 
     return work
 
@@ -172,7 +172,7 @@ def why(
 
         collect why weather
     """
-    answer = call(endpoint, lambda client: client.why(ref, tenant=tenant))
+    answer = call(endpoint, lambda client: client.explain_task(ref, tenant=tenant))
     if output != "table":
         emit(
             answer,
@@ -216,7 +216,7 @@ def errors(
         return _discard_letters(ref, tenant, endpoint, yes=yes)
     if dead_letters:
         return _print_letters(ref, tenant, output, endpoint)
-    found = call(endpoint, lambda client: client.errors(ref, tenant=tenant))
+    found = call(endpoint, lambda client: client.list_errors(ref, tenant=tenant))
     if output == "table":
         print("\n".join(map(clean, causes(found))) or "no errors")
     else:
@@ -225,7 +225,7 @@ def errors(
 
 
 def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, yes: bool) -> int:
-    task = call(endpoint, lambda client: client.task(ref, tenant=tenant))
+    task = call(endpoint, lambda client: client.get_task(ref, tenant=tenant))
     if task.dead_letters and not yes:
         confirm(
             f"delete the {task.dead_letters:,} dead letters of {ref}? Their records will never be delivered."
@@ -242,7 +242,7 @@ def _print_letters(ref: str, tenant: str | None, output: Output, endpoint: Endpo
         letters: list[Any] = []
         cursor: str | None = None
         while True:
-            page = await client.dead_letters(ref, tenant=tenant, cursor=cursor, limit=PAGE)
+            page = await client.list_dead_letters(ref, tenant=tenant, cursor=cursor, limit=PAGE)
             letters += page.items
             cursor = page.next
             if cursor is None:
@@ -385,7 +385,7 @@ def _error_row(entry: dict[str, Any]) -> dict[str, Any]:
 
 
 def _show_coverage(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
-    answer = call(endpoint, lambda client: client.coverage(ref, tenant=tenant))
+    answer = call(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
     kinds = (("covered", answer.covered), ("gap", answer.gaps), ("overlap", answer.overlaps))
     rows = [{"kind": kind, "from": span[0], "to": span[1]} for kind, spans in kinds for span in spans]
     if output != "table":

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.client.tokens import folder
+from collect_node.client.tokens import get_token_folder
 from collect_node.schema.tasks import Coverage, Task
 from node.cli.control import Yes
 from node.cli.failures import OK, USAGE, Failure
@@ -22,7 +22,7 @@ def get(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> 
 
         collect state get orders > orders.json
     """
-    emit(call(endpoint, lambda client: client.coverage(ref, tenant=tenant)), [], "json")
+    emit(call(endpoint, lambda client: client.get_coverage(ref, tenant=tenant)), [], "json")
     return OK
 
 
@@ -50,7 +50,7 @@ def set_cursor(
     if (cursor is None) == (file is None):
         raise Failure("give either a cursor or --file, such as: collect state set orders 2024-03-01", USAGE)
     value = _read(file) if file else _value(cursor or "")
-    before = call(endpoint, lambda client: client.coverage(ref, tenant=tenant))
+    before = call(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
     if not yes:
         confirm(f"move the cursor of {ref} from {before.cursor!r} to {value!r}?")
     _change(endpoint, before, "PUT", msgspec.json.encode({"cursor": value}))
@@ -65,7 +65,7 @@ def reset(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoint: End
 
         collect state reset orders
     """
-    before = call(endpoint, lambda client: client.coverage(ref, tenant=tenant))
+    before = call(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
     if not yes:
         confirm(f"let the next run of {ref} start over, and replace everything it has collected?")
     _change(endpoint, before, "DELETE", b"")
@@ -75,7 +75,7 @@ def reset(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoint: End
 
 def _change(endpoint: Endpoint, before: Coverage, method: str, body: bytes) -> None:
     """Keeps a copy of the state first."""
-    copy = folder() / f"{Path(before.task).name}-{time.time_ns()}.json"
+    copy = get_token_folder() / f"{Path(before.task).name}-{time.time_ns()}.json"
     try:
         copy.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         copy.write_bytes(msgspec.json.encode(before))

@@ -21,7 +21,7 @@ from node.cli.watch import follow
 from state.portions import in_portions
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 LINES, BYTES = 5000, 8 << 20
 """The most lines and bytes in one bulk request."""
@@ -114,16 +114,16 @@ def _complain(tasks: list[Task], refused: list[Failure]) -> None:
 async def _submit(
     client: "Client", specs: list[tuple[str, Any]], durability: int | None, *, force: bool
 ) -> tuple[list[Task], list[Failure]]:
-    from collect_node.client.client import ProblemError
+    from collect_node import ProblemError
 
     tasks: list[Task] = []
     refused: list[Failure] = []
     for label, spec in specs:
         try:
             if "sinks" in spec:
-                tasks += await client.submit_sinks(spec, durability=durability, force=force)
+                tasks += await client.submit_with_sinks(spec, durability=durability, force=force)
             else:
-                tasks.append(await client.submit(spec, durability=durability, force=force))
+                tasks.append(await client.submit_task(spec, durability=durability, force=force))
         except ProblemError as error:
             refused.append(refusal(label, error.problem))
     return tasks, refused

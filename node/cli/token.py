@@ -25,7 +25,7 @@ def api(*, endpoint: Endpoint = DEFAULT) -> int:
         collect token api > api.token
     """
     aim = target(endpoint.url, endpoint.token_file, endpoint.context)
-    found = aim.token or next(filter(None, map(tokens.find, aim.urls)), None)
+    found = aim.token or next(filter(None, map(tokens.find_token, aim.urls)), None)
     if found is None:
         raise Failure(
             f"no token for {', '.join(aim.urls)}: run this as the user of a node that runs on this host, or copy "
@@ -49,7 +49,7 @@ def join(
 
         collect token join --expires 1d --uses 3
     """
-    issued = call(endpoint, lambda client: client.issue_token(expires=expires, uses=uses))
+    issued = call(endpoint, lambda client: client.create_join_token(expires=expires, uses=uses))
     if output == "table":
         print(issued.command)
         nodes = "one node" if issued.uses == 1 else f"{issued.uses} nodes"
@@ -66,7 +66,7 @@ def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> in
 
         collect token list
     """
-    found = call(endpoint, lambda client: client.join_tokens())
+    found = call(endpoint, lambda client: client.list_join_tokens())
     emit(found, [_row(token) for token in found], output)
     return OK
 
@@ -85,7 +85,7 @@ def withdraw(
 
         collect token withdraw 4f1c
     """
-    answer = call(endpoint, lambda client: client.withdraw_token(token))
+    answer = call(endpoint, lambda client: client.withdraw_join_token(token))
     emit(answer, [_row(answer)], output)
     return OK
 
@@ -139,7 +139,7 @@ def revoked(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
 
         collect token revoked
     """
-    found = call(endpoint, lambda client: client.revoked_nodes())
+    found = call(endpoint, lambda client: client.list_revoked_nodes())
     emit(found, [_verdict(verdict) for verdict in found], output)
     return OK
 

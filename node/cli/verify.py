@@ -10,7 +10,7 @@ from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
 from node.cli.show import Names, with_names
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 
 def verify(
@@ -57,7 +57,7 @@ async def _all(client: "Client", *, repair: bool, deep: bool) -> list[VerifyLine
     """All lines except progress, which is shown on a terminal."""
     kept = []
     shown = sys.stderr.isatty()
-    async for line in client.verify(repair=repair, deep=deep):
+    async for line in client.verify_data(repair=repair, deep=deep):
         if line.finding is not None or line.summary is not None:
             kept.append(line)
         elif shown:

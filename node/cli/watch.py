@@ -13,7 +13,7 @@ from node.cli.failures import FAILED, OK, PARTLY, USAGE, Failure, clean, problem
 from node.cli.session import DEFAULT, Endpoint, Ids, Ref, Tenant, call, seconds_of
 
 if TYPE_CHECKING:
-    from collect_node.client.client import Client
+    from collect_node import Client
 
 POLL = 0.5
 """Seconds between two requests for a task."""
@@ -72,7 +72,7 @@ def wait(
 
 async def follow(client: "Client", refs: Sequence[str], *, tenant: str | None) -> int:
     """Show the progress of the tasks until all have ended. Returns the exit code."""
-    await client.learn()
+    await client.get_cluster()
     live = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
     display: Display = Bars() if live else Lines()
     last: list[Task] = []
@@ -94,10 +94,10 @@ async def _poll(
     client: "Client", refs: Sequence[str], tenant: str | None, last: list[Task], silent: float
 ) -> tuple[list[Task], str | None]:
     """The tasks now. If no node answers, the last known tasks and the reason, for up to `PATIENCE` seconds."""
-    from collect_node.client.client import ProblemError, Unreachable
+    from collect_node import ProblemError, Unreachable
 
     try:
-        return [task for ref in refs for task in await client.named(ref, tenant=tenant)], None
+        return [task for ref in refs for task in await client.find_tasks(ref, tenant=tenant)], None
     except Unreachable as error:
         if silent > PATIENCE or not last:
             raise
@@ -109,7 +109,7 @@ async def _poll(
 
 
 async def _wait(client: "Client", ref: str, until: str, limit: float | None, tenant: str | None) -> Task:
-    await client.learn()
+    await client.get_cluster()
     start = last_answer = monotonic()
     last: list[Task] = []
     while True:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from node.address import is_loopback
+from collect_node.plugin.hosts import is_loopback
 from node.spec.units import DURATION_FORM, duration, size
 
 MESH_PORT = 8701

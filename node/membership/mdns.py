@@ -29,8 +29,9 @@ from zeroconf import (
 )
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
+from collect_node.plugin.hosts import is_loopback
 from gossip.identity import NodeId
-from node.address import BadAddress, is_loopback, split
+from node.address import BadAddress, split
 from node.membership.seeds import Propose
 
 SERVICE = "_collect-node._tcp.local."

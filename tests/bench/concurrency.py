@@ -18,8 +18,9 @@ from typing import NamedTuple
 import uvloop
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from msgspec.json import encode
 
-from collect_node.client.client import Client, encode
+from collect_node import Client
 from node.services.resources.permits import Concurrency, Permits
 from tests.bench.rates import nodes
 
@@ -143,7 +144,7 @@ async def on_a_node(targets: dict[str, Target], url: str) -> None:
             )
             source = {"plugin": "http", "url": str(server.make_url(f"/{key}")), "params": {"page": "{page}"}}
             task = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": key}}
-            await asyncio.gather(*(client.submit(task) for _ in range(TASKS)))
+            await asyncio.gather(*(client.submit_task(task) for _ in range(TASKS)))
         await asyncio.sleep(len(PHASES) * PHASE + 3)
 
 

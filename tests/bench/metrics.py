@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 from aiohttp import ClientSession
 
-from collect_node.client.client import Client
+from collect_node import Client
 from node.services.metrics.tasks import MOST
 from tests.bench.rates import nodes, run_tasks
 from tests.node.services.tenants.conftest import YEARLY
@@ -66,7 +66,7 @@ async def _cpu(node: psutil.Process, work: Awaitable[object]) -> float:
 
 async def _run_named(client: Client) -> None:
     for number in range(MOST):
-        await client.control((await client.submit({**YEARLY, "name": f"t{number}"})).id, "run")
+        await client.control_task((await client.submit_task({**YEARLY, "name": f"t{number}"})).id, "run")
 
 
 async def share(url: str, node: psutil.Process) -> float:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import psutil
 from aiohttp import ClientSession
 
-from collect_node.client.client import Client
+from collect_node import Client
 from examples.nodes import COMMAND, FACTS, join_token
 from node.cli.bench_tasks import ended, line
 from node.runtime.health import GIVES_UP
@@ -104,7 +104,7 @@ def _end(processes: Sequence[psutil.Popen]) -> None:
 async def _complete(url: str, count: int) -> None:
     """Until the first node sees all of them alive and ready."""
     async with asyncio.timeout(PATIENCE), Client([url]) as client:
-        while sum(n.state == "alive" and n.ready for n in (await client.cluster()).nodes) < count:
+        while sum(n.state == "alive" and n.ready for n in (await client.get_cluster()).nodes) < count:
             await asyncio.sleep(0.1)
 
 
@@ -135,7 +135,7 @@ async def _submit(urls: Sequence[str], tasks: int, batch: int) -> float:
 
 async def _until_ended(client: Client, tasks: int) -> None:
     async with asyncio.timeout(5 * PATIENCE):
-        while ended(cluster := await client.cluster()) < tasks:
+        while ended(cluster := await client.get_cluster()) < tasks:
             await asyncio.sleep(max(0.1, (tasks - ended(cluster)) / FASTEST))
     assert cluster.tasks["succeeded"] == tasks
 
@@ -143,7 +143,7 @@ async def _until_ended(client: Client, tasks: int) -> None:
 async def run_tasks(urls: Sequence[str], tasks: int, batch: int = 500) -> float:
     """Tasks a second, from the first request until the mesh says that all have succeeded."""
     async with Client(urls) as client:
-        before = ended(await client.cluster())
+        before = ended(await client.get_cluster())
         began = await _submit(urls, tasks, batch)
         await _until_ended(client, before + tasks)
     return tasks / (time.monotonic() - began)
@@ -159,7 +159,7 @@ async def post_tasks(url: str, tasks: int, clients: int) -> float:
                 await response.read()
 
     async with Client([url]) as client, ClientSession(url, headers=client._headers) as http:
-        before, began = ended(await client.cluster()), time.monotonic()
+        before, began = ended(await client.get_cluster()), time.monotonic()
         await asyncio.gather(*(send(http) for _ in range(clients)))
         await _until_ended(client, before + tasks)
     return tasks / (time.monotonic() - began)
@@ -226,7 +226,7 @@ async def _work_off(urls: Sequence[str], tasks: int) -> None:
     async with Client(urls[:1]) as client:
         async with asyncio.timeout(PATIENCE):
             share = SLOTS // (len(urls) + 1)
-            while not any(n.name == "n0" and n.slots > share for n in (await client.cluster()).nodes):
+            while not any(n.name == "n0" and n.slots > share for n in (await client.get_cluster()).nodes):
                 await asyncio.sleep(0.2)
         await _control(urls, "resume")
         await _until_ended(client, tasks)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import psutil
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.tasks import TERMINAL
 from tests.bench.rates import nodes
 
@@ -51,12 +51,12 @@ async def copy(client: Client, node: psutil.Process, name: str, size: str) -> tu
     sink = {"plugin": "jsonl", "path": f"{folder.name}/rows"}
     if name == "to sqlite":
         sink |= {"plugin": "sql", "table": "copied"}
-    task = await client.submit(
+    task = await client.submit_task(
         {"source": {"plugin": "csv", "path": f"{name}.csv"}, "sink": sink, "limits": SIZES[size]}
     )
     while task.state not in TERMINAL:
         await asyncio.sleep(max(0.01, (time.monotonic() - before[0]) / 30))
-        task = await client.task(task.id)
+        task = await client.get_task(task.id)
     assert task.state == "succeeded", task
     after = clocks(node)
     shutil.rmtree(folder)

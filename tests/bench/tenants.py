@@ -7,8 +7,9 @@ from collections import Counter
 
 import psutil
 from aiohttp import ClientSession
+from msgspec.json import encode
 
-from collect_node.client.client import Client, encode
+from collect_node import Client
 from collect_node.schema.access import Tenant
 from tests.bench.rates import nodes
 from tests.node.running import over
@@ -24,7 +25,7 @@ async def costs(url: str, node: psutil.Process) -> None:
     """Only probes work without a token, so the token is measured there. The cases take turns."""
     async with Client([url]) as owner, ClientSession(url) as http:
         tenant, mesh = await create(owner, "t"), (await owner.create_access_token("m", role="viewer")).token
-        task = await over(owner, (await owner.submit({**SMALL, "name": "x", "tenant": "t"})).id)
+        task = await over(owner, (await owner.submit_task({**SMALL, "name": "x", "tenant": "t"})).id)
         cases = {
             "probe without a token": ("/healthz", None, 500),
             "probe with a token": ("/healthz", tenant, 500),
@@ -71,7 +72,7 @@ async def _waits(owner: Client) -> str:
     took = []
     for _ in range(ROUNDS):
         began = time.monotonic()
-        await over(owner, (await owner.submit({**SMALL, "priority": 0})).id)
+        await over(owner, (await owner.submit_task({**SMALL, "priority": 0})).id)
         took.append(time.monotonic() - began)
     return f"median {statistics.median(took):.2f} s, longest {max(took):.2f} s"
 

@@ -16,7 +16,7 @@ import pytest
 from aiohttp import web
 from redis import Redis
 
-from collect_node.client.client import Client
+from collect_node import Client
 from node.services.mirrors.rows import RUNS
 from tests import servers
 from tests.node.services.mirrors.test_stores import SMALL, Documents, states, until, warned
@@ -64,7 +64,7 @@ async def load(client: Client, url: str, ids: list[str], done: asyncio.Event) ->
     """Each task looks up an answer in the cache, and every second one finds it."""
     for number in itertools.takewhile(lambda _: not done.is_set(), itertools.count()):
         source = {"plugin": "http", "url": f"{url}/{number // 2}", "cache": 3600}
-        ids.append((await client.submit({"source": source, "sink": {"plugin": "discard"}})).id)
+        ids.append((await client.submit_task({"source": source, "sink": {"plugin": "discard"}})).id)
         await asyncio.sleep(0.05)
 
 
@@ -74,7 +74,7 @@ async def interrupt(server: Server, client: Client, ids: list[str]) -> None:
     await asyncio.to_thread(server.close)
     before = len(ids)
     await asyncio.gather(warned(client), asyncio.sleep(OUTAGE))
-    assert (await client.task(ids[(before + len(ids)) // 2])).state == "succeeded"
+    assert (await client.get_task(ids[(before + len(ids)) // 2])).state == "succeeded"
     print(f"\n{server.store}: {len(ids) - before} tasks during {OUTAGE:g} s without it")
     await asyncio.to_thread(server.start)
     await warned(client, wanted=False)

@@ -17,7 +17,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from redis import Redis
 
-from collect_node.client.client import ProblemError
+from collect_node import ProblemError
 from node.cli import app
 from tests.connectors.programs import installed
 from tests.docs import shop
@@ -71,7 +71,7 @@ async def kill_both(mesh: Mesh, name: str) -> None:
 async def run_again(mesh: Mesh) -> None:
     before = (await look(mesh.nodes[0], "t")).run
     async with mesh.nodes[0].client() as client:
-        await client.control("t", "run")
+        await client.control_task("t", "run")
 
     async def begun() -> bool:
         run = (await look(mesh.nodes[0], "t")).run
@@ -288,7 +288,7 @@ async def test_a_queue_loses_no_dead_letter(tmp_path: Path, redis: str, victim: 
             if (steward := mesh.node(str(made.steward))) is not mesh.nodes[0]:
                 break
         async with mesh.nodes[0].client() as client:
-            await client.control(name, "run")
+            await client.control_task(name, "run")
         await written(mesh.nodes[0], name, 1)
         node = steward if victim == "steward" else mesh.nodes[0]
         await node.kill()
@@ -298,13 +298,13 @@ async def test_a_queue_loses_no_dead_letter(tmp_path: Path, redis: str, victim: 
 
             async def ended() -> bool:
                 with contextlib.suppress(ProblemError):  # the node has just started
-                    return [run.state for run in await client.runs(name)] == ["partial"]
+                    return [run.state for run in await client.list_runs(name)] == ["partial"]
                 return False
 
             await until(ended, "the end of the run", 300)
-            page = await client.dead_letters(name)
+            page = await client.list_dead_letters(name)
             letters = page.items
             while page.next:
-                page = await client.dead_letters(name, cursor=page.next)
+                page = await client.list_dead_letters(name, cursor=page.next)
                 letters += page.items
         check(f"redis-list, {victim} killed", stored(mesh) + [int(letter.record) for letter in letters])

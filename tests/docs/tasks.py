@@ -77,7 +77,7 @@ async def run_tasks(
 async def verify_finds_no_difference(mesh: Mesh) -> bool:
     """Everything must be checked and equal, except the sinks that are not folders."""
     async with mesh.nodes[0].client() as client:
-        findings = [line.finding async for line in client.verify() if line.finding]
+        findings = [line.finding async for line in client.verify_data() if line.finding]
     kinds = {finding.what.partition(" were not checked: ")[0] for finding in findings}
     return {"sql sinks", "mongodb sinks"} <= kinds and all(
         re.fullmatch(r"\w+ sinks( in S3)?", kind) for kind in kinds

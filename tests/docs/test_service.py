@@ -10,8 +10,9 @@ from typing import Any
 from urllib.request import Request, urlopen
 
 import pytest
+from msgspec.json import encode
 
-from collect_node.client.client import Client, ProblemError, encode
+from collect_node import Client, ProblemError
 from node import service
 from node.execution.shared_rate import TenantResources
 from node.problems import refuse
@@ -30,7 +31,7 @@ async def test_the_metric_the_check_and_the_permit(tmp_path: Path) -> None:
         async with Client([node.url]) as client:
             source = {"plugin": "http", "url": "https://example.org/" + "long" * 250}
             with pytest.raises(ProblemError, match="may have 1000 bytes"):
-                await client.submit({"source": source, "sink": {"plugin": "discard"}})
+                await client.submit_task({"source": source, "sink": {"plugin": "discard"}})
             await client.request(
                 "PUT", "/v1/config/concurrency.geocoder", dict, body=encode({"value": {"max": 1}})
             )

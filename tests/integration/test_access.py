@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientError, ClientSession
 
-from collect_node.client.client import Client, ProblemError
+from collect_node import Client, ProblemError
 from node.api import access
 from node.app import App
 from node.membership.roster_sync import Spread
@@ -100,7 +100,7 @@ async def test_the_last_use_is_known_on_all_nodes(nodes: list[App]) -> None:
     first, second, _ = nodes
     async with Client([first.url]) as client:
         made = await client.create_access_token("grafana", role="viewer")
-        assert [token.last_used_at for token in await client.access_tokens()] == [None]
+        assert [token.last_used_at for token in await client.list_access_tokens()] == [None]
         await accepted([second], made.token)
         await until(lambda: bool(first.access.all(time.time())[0].used), "the use is known")
 
@@ -110,4 +110,4 @@ async def test_an_expired_token_is_refused(nodes: list[App]) -> None:
         made = await client.create_access_token("short", role="viewer", expires="1s")
         await accepted(nodes[:1], made.token, 401)
         assert "'short' has expired" in await said(nodes[0], made.token)
-        assert [token.state for token in await client.access_tokens()] == ["expired"]
+        assert [token.state for token in await client.list_access_tokens()] == ["expired"]

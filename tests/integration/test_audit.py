@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientSession
 
-from collect_node.client.client import Client, ProblemError
+from collect_node import Client, ProblemError
 from gossip.member import State
 from node.app import App
 from node.services.audit.chain import Chain
@@ -34,7 +34,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[list[App]]:
 async def test_who_did_what_is_known_on_all_nodes(nodes: list[App]) -> None:
     first, second = nodes
     async with Client([first.url]) as client, Client([second.url]) as other:
-        task = await other.submit(TASK)
+        task = await other.submit_task(TASK)
         made = await client.create_access_token("grafana", role="viewer")
         async with ClientSession(headers={"Authorization": f"Bearer {made.token}"}) as http:
             async with http.get(f"{first.url}/v1/tasks") as response:
@@ -46,7 +46,7 @@ async def test_who_did_what_is_known_on_all_nodes(nodes: list[App]) -> None:
                 async with http.get(f"{second.url}/v1/tasks") as response:
                     assert response.status == 401
 
-        audit = await client.audit()
+        audit = await client.read_audit_log()
         assert audit.missing == {}
         told = [(each.node, each.who, each.operation, each.on, each.status) for each in audit.entries]
         assert told[:3] == [
@@ -58,27 +58,27 @@ async def test_who_did_what_is_known_on_all_nodes(nodes: list[App]) -> None:
         assert 20 <= len(told[3:]) <= 25, "strangers cannot fill the disk"
         assert {each.address for each in audit.entries} == {"127.0.0.1"}
 
-        assert len((await client.audit(refused=True, limit=5)).entries) == 5
-        assert [each.who for each in (await client.audit(on=task.id, since="1h")).entries] == [
+        assert len((await client.read_audit_log(refused=True, limit=5)).entries) == 5
+        assert [each.who for each in (await client.read_audit_log(on=task.id, since="1h")).entries] == [
             "api.token",
             "grafana",
         ]
-        assert [each.status for each in (await client.audit(who="grafana")).entries] == [403]
-        assert (await client.audit(operation="delete_node")).entries == []
+        assert [each.status for each in (await client.read_audit_log(who="grafana")).entries] == [403]
+        assert (await client.read_audit_log(operation="delete_node")).entries == []
         with pytest.raises(ProblemError, match="since: 'soon' is not a duration"):
-            await client.audit(since="soon")
+            await client.read_audit_log(since="soon")
 
 
 async def test_a_rewritten_entry_is_found(nodes: list[App]) -> None:
     async with Client([nodes[0].url]) as client, Client([nodes[1].url]) as other:
-        await client.submit(TASK)
-        await other.submit(TASK)
-        assert [(each.node, each.sound) for each in await client.check_audit()] == [
+        await client.submit_task(TASK)
+        await other.submit_task(TASK)
+        assert [(each.node, each.sound) for each in await client.check_audit_logs()] == [
             ("first", True), ("second", True),
         ]  # fmt: skip
         (path,) = (nodes[1].config.node.data_dir / "audit").iterdir()
         path.write_bytes(path.read_bytes().replace(b"api.token", b"mallory"))
-        found = {each.node: each for each in await client.check_audit()}
+        found = {each.node: each for each in await client.check_audit_logs()}
         assert (found["first"].sound, found["second"].sound) == (True, False)
         assert found["second"].reason == "entry 1 was changed"
 
@@ -87,7 +87,7 @@ async def test_a_log_made_anew_after_a_stop_is_found(nodes: list[App]) -> None:
     """The other node remembers the last entry."""
     first, second = nodes
     async with Client([first.url]) as client, Client([second.url]) as other:
-        await other.submit(TASK)
+        await other.submit_task(TASK)
         await second.stop()
         folder = second.config.node.data_dir
         (path,) = (folder / "audit").iterdir()
@@ -96,7 +96,7 @@ async def test_a_log_made_anew_after_a_stop_is_found(nodes: list[App]) -> None:
         await back.start()
         try:
             await ready(first, back)
-            (found,) = [each for each in await client.check_audit() if each.node == "second"]
+            (found,) = [each for each in await client.check_audit_logs() if each.node == "second"]
             assert "other nodes remember another" in found.reason
         finally:
             await back.stop()
@@ -107,8 +107,8 @@ async def test_a_dead_node_is_named(nodes: list[App]) -> None:
     await second.stop(leave=False)
     await until(lambda: first.core.ownership.members[second.me].state is State.DEAD, "the node is dead")
     async with Client([first.url]) as client:
-        assert (await client.audit()).missing == {"second": "it is dead"}
-        assert [each.sound for each in await client.check_audit()] == [True, None]
+        assert (await client.read_audit_log()).missing == {"second": "it is dead"}
+        assert [each.sound for each in await client.check_audit_logs()] == [True, None]
 
 
 @pytest.mark.parametrize("alone", [False, True])
@@ -135,7 +135,7 @@ async def test_a_replaced_log_stays_suspect_when_it_outgrows_the_true_one(
             async with Client([app.url]) as client:
                 for number in range(2):
                     await client.create_access_token(f"forged-{start}-{number}", role="viewer")
-                checks = {each.node: each for each in await client.check_audit()}
+                checks = {each.node: each for each in await client.check_audit_logs()}
         finally:
             await app.stop()
     assert "other nodes remember another" in checks[config.node.name].reason

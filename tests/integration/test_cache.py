@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 from redis import Redis
 
-from collect_node.client.client import Client
+from collect_node import Client
 from node.app import App
 from node.config.stores import StoreConfig
 from node.execution.cache import LARGEST, TenantCache
@@ -88,7 +88,7 @@ async def test_the_cache_works_without_redis_and_fills_it_again(
 
     async def works() -> bool:
         async with Client([second.url]) as client:
-            return "without Redis" not in str((await client.cluster()).warnings)
+            return "without Redis" not in str((await client.get_cluster()).warnings)
 
     assert not await works()
     with run_redis(tmp_path, port=port), Redis(port=port) as redis:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.plugin import Retryable
 from node.execution.plugins import Cadence
 from node.execution.progress import Progress
@@ -80,12 +80,12 @@ async def submit(client: Client, plugin: str, *, attempts: int = 2, room: int = 
         "sink": {"plugin": "memory", "store": "letters", "refuse": [4], "room": room},
         "retry": {"strategy": "fixed", "delay": 0.01, "attempts": attempts},
     }
-    return (await client.submit(task | more)).id
+    return (await client.submit_task(task | more)).id
 
 
 async def check(client: Client, task: str, store: Store) -> None:
     ended = await over(client, task)
-    letters = (await client.dead_letters(task)).items
+    letters = (await client.list_dead_letters(task)).items
     assert sorted(str(letter.record) for letter in letters) == ["bad 2 ", "{'n': 4}"]
     assert store.all() == [1, 3, 5, 6]
     assert ended.run is not None
@@ -120,7 +120,7 @@ async def test_a_run_fails_at_its_commit_and_is_retried(client: Client, store: S
     fail_once(store, "commit")
     task = await submit(client, "unsteady", attempts=1)
     assert (await over(client, task)).state == "failed"
-    await client.control(task, "retry")
+    await client.control_task(task, "retry")
     await check(client, task, store)
 
 
@@ -142,7 +142,7 @@ async def test_no_commit_while_no_replica_takes_the_letters(
         patch.setattr("node.services.tasks.dead_letters.LetterWrites._record", disk_is_full)
         task = await submit(client, "unsteady")
         async with asyncio.timeout(60):
-            while "the disk is full" not in str(await client.errors(task)):
+            while "the disk is full" not in str(await client.list_errors(task)):
                 await asyncio.sleep(0.02)
         assert not store.commits
     await check(client, task, store)

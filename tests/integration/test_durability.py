@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from node.app import App
 from state.replication import replicator
 from state.replication.messages import Stored

@@ -15,8 +15,9 @@ from urllib.parse import quote
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from msgspec.json import encode
 
-from collect_node.client.client import Client, ProblemError, encode
+from collect_node import Client, ProblemError
 from collect_node.schema.tasks import Task
 from tests.node.running import RunningNode, over, ready
 
@@ -55,7 +56,7 @@ class Lab:
         """The task when it has ended, and the records in its sink."""
         folder = f"out{len(list(self.root.glob('out*')))}"
         spec = {"source": source, "sink": {"plugin": "jsonl", "path": folder}, "retry": {"attempts": 1}}
-        task = await over(self.client, (await self.client.submit(spec | more)).id)
+        task = await over(self.client, (await self.client.submit_task(spec | more)).id)
         lines = [
             line for file in (self.root / folder).rglob("*.jsonl") for line in file.read_text().splitlines()
         ]
@@ -206,11 +207,11 @@ async def test_a_compressed_file_cannot_fill_the_folder_of_a_tenant(lab: Lab) ->
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "a.jsonl.gz").write_bytes(gzip.compress((b'{"a":"' + b"x" * 99_991 + b'"}\n') * 100) * 11)
     source, sink = {"plugin": "jsonl", "path": "a.jsonl.gz"}, {"plugin": "jsonl", "path": "out"}
-    task = await lab.client.submit(
+    task = await lab.client.submit_task(
         {"tenant": "bomb", "source": source, "sink": sink, "limits": {"shards": 1}}
     )
     async with asyncio.timeout(60):
         while "quota" not in str(await lab.client.request("GET", f"/v1/tasks/{task.id}/shards", list)):
-            assert (await lab.client.task(task.id)).state != "succeeded"
+            assert (await lab.client.get_task(task.id)).state != "succeeded"
             await asyncio.sleep(0.1)
     assert sum(file.stat().st_size for file in folder.rglob("*")) < 100_000_000

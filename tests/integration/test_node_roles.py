@@ -6,7 +6,7 @@ from pathlib import Path
 
 from aiohttp import ClientSession
 
-from collect_node.client.client import Client
+from collect_node import Client
 from tests.node.running import RunningNode, over, ready
 from tests.node.transport.kit import until
 from tests.scenarios.mesh import until as answered
@@ -29,19 +29,19 @@ async def test_each_node_does_only_what_its_role_says(tmp_path: Path) -> None:
             ClientSession(headers=api.headers) as http,
             asyncio.timeout(120),
         ):
-            early = await client.submit(TASK)
-            assert "does not have the role collect" in repr(await client.why(early.id))
+            early = await client.submit_task(TASK)
+            assert "does not have the role collect" in repr(await client.explain_task(early.id))
             store, collect = start("store", api.token), start("collect", api.token)
             await ready(api.app, store.app, collect.app)
             await until(lambda: not api.app.core.table.mine, "the first node has handed over its slots")
-            for task in (early, await client.submit(TASK)):
+            for task in (early, await client.submit_task(TASK)):
                 ended = await over(client, task.id)
                 assert (ended.state, ended.steward) == ("succeeded", store.app.me)
             assert not any(ledger.heads for ledger in list(collect.app.core.replicator.ledgers.values()))
             await until(lambda: store.app.core.leases.maps.settled, "the node that stores votes")
-            await answered(lambda: client.hold_lock("any", ttl=1), "a node without a vote gets a lock")
+            await answered(lambda: client.acquire_lock("any", ttl=1), "a node without a vote gets a lock")
             assert all(
-                node.roles == [node.name] and not node.draining for node in (await client.cluster()).nodes
+                node.roles == [node.name] and not node.draining for node in (await client.get_cluster()).nodes
             )
             for path, status in (("/v1/tasks", 503), ("/", 503), ("/healthz", 200), ("/metrics", 200)):
                 async with http.get(store.url + path) as response:

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from collect_node.client.client import ProblemError
+from collect_node import ProblemError
 from collect_node.schema.tasks import Task
 from tests.scenarios.mesh import Mesh, finished, set_rate, submit, until
 
@@ -89,9 +89,15 @@ async def test_a_json_api_is_collected_and_its_secret_leaks_nowhere(
         assert done.run.records.written == 40
         assert heard.count(f"Bearer {CANARY}") == len(heard) >= 6
         async with node.client() as client:
-            asked = [client.task, client.runs, client.shards, client.errors, client.why]
+            asked = [
+                client.get_task,
+                client.list_runs,
+                client.list_shards,
+                client.list_errors,
+                client.explain_task,
+            ]
             answers = [await ask("items") for ask in asked]
-            assert CANARY not in repr([*answers, await client.plugins(), await client.cluster()])
+            assert CANARY not in repr([*answers, await client.list_plugins(), await client.get_cluster()])
     assert leaks(tmp_path) == []
 
 
@@ -108,7 +114,7 @@ async def test_a_failing_source_shows_and_its_secret_does_not(
         done = await finished(node, task.id)
         assert done.state == "failed"
         async with node.client() as client:
-            errors = await client.errors("items")
+            errors = await client.list_errors("items")
         assert errors
         assert "401" in errors[0].reason
         assert f"{CANARY}-wrong" not in repr(errors)
@@ -142,22 +148,22 @@ async def test_pause_stops_writing_and_resume_goes_on(tmp_path: Path) -> None:
         async with node.client() as client:
 
             async def begun() -> bool:
-                seen = await client.task(task.id)
+                seen = await client.get_task(task.id)
                 return seen.run is not None and seen.run.records.read > 0
 
             await until(begun, "first records")
-            await client.control(task.id, "pause")
+            await client.control_task(task.id, "pause")
 
             async def still() -> bool:
-                seen = await client.shards(task.id)
+                seen = await client.list_shards(task.id)
                 return all(shard.state in ("pending", "succeeded") for shard in seen)
 
             await until(still, "no shard runs any more", within=10)
-            before = (await client.task(task.id)).run
+            before = (await client.get_task(task.id)).run
             assert before is not None
             assert 0 < before.records.written < 6000
             await set_rate(node, task.id, 6000)
-            await client.control(task.id, "resume")
+            await client.control_task(task.id, "resume")
         done = await finished(node, task.id)
         assert done.state == "succeeded"
         assert done.run is not None
@@ -168,7 +174,7 @@ async def test_a_delete_whose_answer_was_lost_can_be_sent_again(tmp_path: Path) 
     """Through any node, under its Idempotency-Key; to anybody else the task is gone."""
     later = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
     async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].client() as client:
-        path = f"/v1/tasks/{(await client.submit(later)).id}"
+        path = f"/v1/tasks/{(await client.submit_task(later)).id}"
         first = await client.request("DELETE", path, Task, key="mine")
         again = await client.request("DELETE", path, Task, key="mine")
         assert again.id == first.id
@@ -187,13 +193,13 @@ async def test_dead_letters_are_edited_and_replayed_into_the_sink(tmp_path: Path
         )
         assert (await finished(node, task.id)).state == "partial"
         async with node.client() as client:
-            (letter,) = (await client.dead_letters(task.id)).items
+            (letter,) = (await client.list_dead_letters(task.id)).items
             edited = dict(msgspec.to_builtins(letter))
             edited["record"] = {"id": "2", "value": "two"}
-            await client.control(task.id, "retry", {"letters": [edited]})
+            await client.control_task(task.id, "retry", {"letters": [edited]})
 
             async def empty() -> bool:
-                return not (await client.dead_letters(task.id)).items
+                return not (await client.list_dead_letters(task.id)).items
 
             await until(empty, "what succeeds leaves the list")
         with contextlib.closing(sqlite3.connect(mesh.root / "rows.db")) as db:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from tests.plugins.sample_data import jsonl_stored
 from tests.scenarios.mesh import Mesh, Node, finished, submit
 
@@ -32,14 +32,14 @@ async def mesh(tmp_path: Path) -> AsyncIterator[Mesh]:
 
 
 async def state_after(client: Client, node: Node, **body: Any) -> str:
-    task = await client.control("l", "retry", body)
+    task = await client.control_task("l", "retry", body)
     return (await finished(node, task.id)).state
 
 
 async def test_text_that_is_no_record_is_set_aside_again(mesh: Mesh) -> None:
     async with mesh.nodes[0].client() as client:
         assert await state_after(client, mesh.nodes[0], dead_letters=True) == "partial"
-        (letter,) = (await client.dead_letters("l")).items
+        (letter,) = (await client.list_dead_letters("l")).items
         assert letter.record == "broken"
     assert [row["id"] for row in jsonl_stored(mesh.root / "out")] == [1, 2]
 
@@ -47,14 +47,14 @@ async def test_text_that_is_no_record_is_set_aside_again(mesh: Mesh) -> None:
 async def test_a_replay_that_failed_is_what_is_retried(mesh: Mesh) -> None:
     commits, aside = mesh.root / "out/_commits", mesh.root / "out/aside"
     async with mesh.nodes[0].client() as client:
-        (letter,) = (await client.dead_letters("l")).items
+        (letter,) = (await client.list_dead_letters("l")).items
         edited = {"id": letter.id, "record": {"id": 3}}
         commits.rename(aside)
         commits.write_text("in the way")
         assert await state_after(client, mesh.nodes[0], letters=[edited]) == "failed"
-        assert (await client.dead_letters("l")).items
+        assert (await client.list_dead_letters("l")).items
         commits.unlink()
         aside.rename(commits)
         assert await state_after(client, mesh.nodes[0]) == "succeeded"
-        assert not (await client.dead_letters("l")).items
+        assert not (await client.list_dead_letters("l")).items
     assert sorted(row["id"] for row in jsonl_stored(mesh.root / "out")) == [1, 2, 3]

@@ -9,7 +9,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import BaseTestServer, TestServer
 
-from collect_node.client.client import Client, ProblemError
+from collect_node import Client, ProblemError
 from collect_node.schema.access import Secret
 from gossip.member import State
 from node.app import App
@@ -76,16 +76,16 @@ async def test_a_secret_stored_through_one_node_is_used_by_the_other(
     first, second = clients
     change = await first.store_secret("API", CANARY, hosts=["127.0.0.1"])
     assert (sorted(change.nodes), change.failed) == (["first", "second"], {})
-    known = await first.secrets()
+    known = await first.list_secrets()
     assert known == [Secret(name="API", hosts=["127.0.0.1"], nodes=["first", "second"])]
-    task = await first.submit(listener.task(placement={"nodes": ["second"]}))
+    task = await first.submit_task(listener.task(placement={"nodes": ["second"]}))
     assert (await over(first, task.id)).state == "succeeded"
     assert listener.heard == [f"Bearer {CANARY}"]
     for node in nodes:
         assert (node.config.node.data_dir / "secrets" / "API").stat().st_mode & 0o777 == 0o600
 
     assert sorted((await second.delete_secret("API")).nodes) == ["first", "second"]
-    assert await second.secrets() == []
+    assert await second.list_secrets() == []
     with pytest.raises(ProblemError, match="no live node has the secret 'API'"):
         await first.delete_secret("API")
     logged = "".join(capfd.readouterr())
@@ -99,7 +99,7 @@ async def test_a_bound_secret_is_refused_to_another_host_at_submit(
     await clients[0].store_secret("API", CANARY, hosts=["api.example.com"])
     for client in clients:
         with pytest.raises(ProblemError, match=BOUND) as refused:
-            await client.submit(listener.task())
+            await client.submit_task(listener.task())
         (item,) = refused.value.problem.errors
         assert (item.pointer, item.allowed) == ("/source", ["api.example.com"])
         assert "--host" in str(item.remedy)
@@ -114,13 +114,13 @@ async def test_a_task_from_before_the_binding_does_not_get_the_secret(
     await client.store_secret("API", CANARY)
     for node in ("first", "second"):
         await client.control_node(node, "pause")
-    task = await client.submit(listener.task())
+    task = await client.submit_task(listener.task())
     await client.store_secret("API", CANARY, hosts=["api.example.com"])
     for node in ("first", "second"):
         await client.control_node(node, "resume")
     ended = await over(client, task.id)
     assert ended.state == "failed"
-    errors = str(await client.errors(task.id))
+    errors = str(await client.list_errors(task.id))
     assert BOUND in errors
     assert listener.heard == []
     assert CANARY not in errors + "".join(capfd.readouterr())

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from collect_node.client.client import Client, ProblemError
+from collect_node import Client, ProblemError
 from node.api.request import check_parameters
 from node.api.response import json_answer
 from node.api.route import Route, part
@@ -112,13 +112,15 @@ async def test_a_service_of_ones_own(other: App) -> None:
         assert notes == ["this is node first", "this is node second"]
         task = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
         with pytest.raises(ProblemError, match="no task may be called notes") as refused:
-            await client.submit({**task, "name": "notes"})
+            await client.submit_task({**task, "name": "notes"})
         assert refused.value.problem.status == 403
-        assert (await client.submit({**task, "name": "note"})).name == "note"
+        assert (await client.submit_task({**task, "name": "note"})).name == "note"
         with pytest.raises(ProblemError, match="no task may be called notes"):
-            await client.replace("note", {**task, "name": "notes"})
+            await client.replace_task("note", {**task, "name": "notes"})
         async with asyncio.timeout(60):
-            while "notes are an example with 2 authors" not in "\n".join((await client.cluster()).warnings):
+            while "notes are an example with 2 authors" not in "\n".join(
+                (await client.get_cluster()).warnings
+            ):
                 await asyncio.sleep(0.05)
         await until((other.config.node.data_dir / "authors").exists, "the authors are saved")
-        assert "/v1/notes" in (await client.openapi())["paths"]
+        assert "/v1/notes" in (await client.get_openapi())["paths"]

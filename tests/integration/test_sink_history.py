@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.backup import ImportRequest, TaskHistory
 from collect_node.schema.tasks import Task
 from node.cli.app import run as collect
@@ -66,7 +66,9 @@ class Copy:
     async def start(self, **more: Any) -> None:
         source = {"plugin": "sql", "path": f"{self.name}.db", "table": "orders"}
         async with self.client() as client:
-            await client.submit({"name": self.name, "source": source, "sink": self.destination.sink, **more})
+            await client.submit_task(
+                {"name": self.name, "source": source, "sink": self.destination.sink, **more}
+            )
 
     async def wait(self) -> Task:
         async with self.client() as client:
@@ -258,21 +260,21 @@ async def _pause_after_a_shard(copy: Copy) -> None:
     async with copy.client() as client:
 
         async def has_finished_shard() -> bool:
-            run = (await client.task(copy.name)).run
+            run = (await client.get_task(copy.name)).run
             return run is not None and "succeeded" in run.shards
 
         async def is_still() -> bool:
-            return {shard.state for shard in await client.shards(copy.name)} == {"succeeded", "pending"}
+            return {shard.state for shard in await client.list_shards(copy.name)} == {"succeeded", "pending"}
 
         await until(has_finished_shard, "a shard has finished")
-        await client.control(copy.name, "pause")
+        await client.control_task(copy.name, "pause")
         await until(is_still, "no shard runs")
 
 
 async def _resume(copy: Copy) -> Task:
     async with copy.client() as client:
-        await client.patch(copy.name, {"limits": {"rate": 1e6}})
-        await client.control(copy.name, "resume")
+        await client.update_task(copy.name, {"limits": {"rate": 1e6}})
+        await client.control_task(copy.name, "resume")
     return await copy.wait()
 
 

@@ -57,7 +57,7 @@ async def test_a_sink_that_is_down_holds_up_no_other_and_catches_up(tmp_path: Pa
                 count += 100
                 if turn == 0:
                     async with mesh.nodes[0].client() as client:
-                        await client.submit_sinks(spec(shop.url))
+                        await client.submit_with_sinks(spec(shop.url))
                 await until(in_lake, f"{count} rows in Parquet")
                 await until(stuck, "a run that waits for PostgreSQL")
                 if turn > 0:

@@ -47,7 +47,7 @@ async def test_an_incremental_task_collects_all_again_if_it_is_forced_to(tmp_pat
         rows.write_text('{"id": 1, "v": 1}\n')
         await finished(node, (await submit(node, spec)).id)
         rows.write_text('{"id": 1, "v": 2}\n')
-        await finished(node, (await client.submit(spec, force=True)).id)
+        await finished(node, (await client.submit_task(spec, force=True)).id)
         assert jsonl_stored(mesh.root / "out") == [{"id": 1, "v": 2}]
         rows.write_text('{"id": 1, "v": 3}\n{"id": 2, "v": 3}\n')
         await finished(node, (await submit(node, spec)).id)
@@ -63,14 +63,16 @@ async def test_a_task_that_is_replaced_says_what_becomes_of_its_rows(tmp_path: P
     async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].client() as client:
         (mesh.root / "rows.jsonl").write_text('{"id": 1}\n')
         await submit(mesh.nodes[0], spec)
-        slight = await client.replace("put", {**spec, "priority": 7})
+        slight = await client.replace_task("put", {**spec, "priority": 7})
         assert slight.warnings == []
         other = {**spec, "source": {**spec["source"], "stream": "label"}}
-        (warning,) = (await client.replace("put", other)).warnings
+        (warning,) = (await client.replace_task("put", other)).warnings
         assert "replaces everything collected" in warning
         source = {"plugin": "http", "url": "http://127.0.0.1:9/"}
-        await client.replace("put", {**spec, "source": source})
-        assert (await client.replace("put", {**spec, "source": {**source, "timeout": 60}})).warnings == []
+        await client.replace_task("put", {**spec, "source": source})
+        assert (
+            await client.replace_task("put", {**spec, "source": {**source, "timeout": 60}})
+        ).warnings == []
 
 
 async def test_what_is_covered_of_one_field_is_not_of_another(tmp_path: Path) -> None:
@@ -86,7 +88,7 @@ async def test_what_is_covered_of_one_field_is_not_of_another(tmp_path: Path) ->
         (mesh.root / "rows.jsonl").write_text('{"id": 1, "day": 20}\n{"id": 20, "day": 1}\n')
         await finished(node, (await submit(node, spec)).id)
         other = {**spec, "range": {"field": "day", "from": 0, "to": 10}}
-        (warning,) = (await client.replace("r", other)).warnings
+        (warning,) = (await client.replace_task("r", other)).warnings
         assert "replaces everything collected" in warning
         await finished(node, (await submit(node, other)).id)
         assert [row["id"] for row in jsonl_stored(mesh.root / "out")] == [20]

@@ -63,11 +63,11 @@ async def test_a_value_that_does_not_fit_is_mended_and_replayed(tmp_path: Path) 
         task = await submit(node, spec)
         assert (await finished(node, task.id)).state == "partial"
         async with node.client() as client:
-            (letter,) = (await client.dead_letters(task.id)).items
+            (letter,) = (await client.list_dead_letters(task.id)).items
             assert letter.reason == "b: 'two' is not a whole number"
             assert letter.record == {"b": "two", "a": "y"}
             edited = {"id": letter.id, "record": {"b": "2", "a": "y"}}
-            await client.control(task.id, "retry", {"letters": [edited]})
+            await client.control_task(task.id, "retry", {"letters": [edited]})
             assert (await finished(node, task.id)).state == "succeeded"
         rows = stored(mesh.root / "out.jsonl")
     assert rows == [{"b": 1, "a": "x"}, {"b": 2, "a": "y"}]
@@ -97,9 +97,9 @@ async def test_each_policy_for_new_fields(tmp_path: Path) -> None:
                 with rows.open("a") as file:
                     file.write(row)
                 spec["transform"][0]["new_fields"] = policy
-                changed = await client.replace(task.id, spec)
+                changed = await client.replace_task(task.id, spec)
                 assert changed.warnings == []
-                await client.control(task.id, action)
+                await client.control_task(task.id, action)
                 return await finished(node, task.id)
 
             frozen = await again("freeze", "run", '{"id": 2, "size": 7}\n')

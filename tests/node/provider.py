@@ -13,9 +13,10 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from cryptography.hazmat.primitives.asymmetric import rsa
 from jwt.algorithms import RSAAlgorithm
+from msgspec.json import encode
 from yarl import URL
 
-from collect_node.client.client import Client, encode
+from collect_node import Client
 from tests.node.running import RunningNode
 
 KEY = rsa.generate_private_key(65537, 2048)

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import pytest
 import structlog
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.tasks import TERMINAL, Task
 from node.app import App
 from node.config.config import Config, load
@@ -108,7 +108,7 @@ class RunningNode:
 async def over(client: Client, ref: str) -> Task:
     """The task when it has ended."""
     async with asyncio.timeout(30):
-        while (task := await client.task(ref)).state not in TERMINAL:
+        while (task := await client.get_task(ref)).state not in TERMINAL:
             await asyncio.sleep(0.01)
     return task
 

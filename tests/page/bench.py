@@ -6,7 +6,8 @@ import time
 from pathlib import Path
 from statistics import median
 
-from collect_node.client.client import encode
+from msgspec.json import encode
+
 from tests.page.browser import chromium, new_tab
 from tests.scenarios.mesh import PATIENT, Mesh, until
 
@@ -19,7 +20,7 @@ async def main(folder: Path) -> None:
     async with Mesh(folder, place=lambda _: PATIENT) as mesh, mesh.nodes[0].client() as client:
 
         async def done() -> bool:
-            return (await client.cluster()).tasks.get("succeeded") == TASKS
+            return (await client.get_cluster()).tasks.get("succeeded") == TASKS
 
         for _ in range(TASKS // BATCH):
             await client.submit_batch(LINE * BATCH)

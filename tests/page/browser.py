@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, Page
@@ -30,7 +30,7 @@ class Tab:
 
     async def sign_in(self, url: str, client: Client) -> None:
         """With the link of `collect open`."""
-        await self.page.goto(f"{url}/#code={(await client.session_code()).code}")
+        await self.page.goto(f"{url}/#code={(await client.create_session_code()).code}")
         await self.sees("Sign out")
 
     async def visit(self, address: str) -> None:

@@ -10,7 +10,7 @@ from typing import Literal
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from node.services.page.routes import FILES
 from tests.node.services.alerts.inbox import configure, listening
 from tests.node.services.tenants.conftest import create
@@ -78,11 +78,11 @@ def write(file: Path, rows: int) -> None:
 
 
 async def run(client: Client, name: str) -> None:
-    before = len(await client.runs(name))
-    await client.control(name, "run")
+    before = len(await client.list_runs(name))
+    await client.control_task(name, "run")
 
     async def ended() -> bool:
-        return sum(bool(each.finished_at) for each in await client.runs(name)) > before
+        return sum(bool(each.finished_at) for each in await client.list_runs(name)) > before
 
     await until(ended, f"a run of {name}")
 
@@ -93,14 +93,14 @@ async def fill(client: Client, root: Path) -> None:
     for name in (*SHOPS, "orders", "invoices"):
         write(root / f"{name}.csv", 1000)
     for name in SHOPS:
-        await client.submit(spec(name, f"{name}.csv", **SELDOM))
+        await client.submit_task(spec(name, f"{name}.csv", **SELDOM))
         (root / f"{name}.csv").unlink()
         await run(client, name)
     invoices = spec("invoices", "invoices.csv", mode="range", **SELDOM)
-    await client.submit({**invoices, "range": {"field": "id", "from": 200, "to": 700}})
+    await client.submit_task({**invoices, "range": {"field": "id", "from": 200, "to": 700}})
     await run(client, "invoices")
-    await client.replace("invoices", {**invoices, "range": {"field": "id", "from": 0, "to": 1000}})
-    await client.submit(spec("orders", "orders.csv", **SELDOM))
+    await client.replace_task("invoices", {**invoices, "range": {"field": "id", "from": 0, "to": 1000}})
+    await client.submit_task(spec("orders", "orders.csv", **SELDOM))
     for rows in (*(3400 + n * 137 % 300 for n in range(14)), 1200):
         write(root / "orders.csv", rows)
         await run(client, "orders")
@@ -146,7 +146,7 @@ async def repair(tab: Tab, root: Path) -> None:
 
 async def hold(tab: Tab, client: Client) -> None:
     async def unlimited() -> bool:
-        return "rate" not in (await client.task("invoices")).spec["limits"]
+        return "rate" not in (await client.get_task("invoices")).spec["limits"]
 
     await visit(tab, "tasks")
     for key in "jjkx":

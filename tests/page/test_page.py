@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 from aiohttp import ClientSession
 
-from collect_node.client.client import Client
+from collect_node import Client
 from node.cli.app import run
 from node.services.page.routes import FILES, POLICY
 from tests.node.running import RunningNode, over, ready
@@ -47,13 +47,13 @@ async def fill(node: RunningNode) -> None:
     aside = {**spec("aside", ""), "source": {"plugin": "jsonl", "path": "bad.jsonl"}}
     async with Client([node.url]) as client:
         for one in (spec("good", "good.csv"), aside):
-            await over(client, (await client.submit(one)).id)
+            await over(client, (await client.submit_task(one)).id)
         for name, file in (("hostile", MISSING), ("gone", "planes-of-2013.csv")):
-            task = await client.submit(spec(name, file, schedule="0 0 1 1 *"))
+            task = await client.submit_task(spec(name, file, schedule="0 0 1 1 *"))
             (node.root / file).unlink()
-            await client.control(task.id, "run")
+            await client.control_task(task.id, "run")
         async with asyncio.timeout(30):
-            while len((await client.tasks(last_run="failed")).items) < 2:
+            while len((await client.list_tasks(last_run="failed")).items) < 2:
                 await asyncio.sleep(0.05)
 
 
@@ -115,10 +115,10 @@ async def test_tasks_are_found_marked_paused_and_resumed(node: RunningNode, tab:
     await tab.click("Pause")
     await tab.sees("1 task paused")
     async with Client([node.url]) as client:
-        assert (await client.task("hostile")).state == "paused"
+        assert (await client.get_task("hostile")).state == "paused"
         await tab.click("Undo: resume")
         await tab.sees("1 task resumed")
-        assert (await client.task("hostile")).state == "scheduled"
+        assert (await client.get_task("hostile")).state == "scheduled"
 
 
 @BROWSER
@@ -183,7 +183,7 @@ async def test_a_tenant_gets_no_refusal(node: RunningNode, tab: Tab) -> None:
     async with Client([node.url]) as client:
         token = await client.create_access_token("north", role="viewer", tenant="north")
     async with Client([node.url], token.token) as north:
-        code = (await north.session_code()).code
+        code = (await north.create_session_code()).code
     await tab.page.goto("about:blank")
     await tab.page.goto(f"{node.url}/#code={code}")
     await tab.sees("There are no tasks yet")
@@ -206,7 +206,7 @@ async def test_a_tenant_can_open_every_view_that_it_is_offered(node: RunningNode
         Client([node.url], await create(owner, "sales")) as client,
         new_tab(browser) as tab,
     ):
-        task = await client.submit({**YEARLY, "name": "leads"})
+        task = await client.submit_task({**YEARLY, "name": "leads"})
         await tab.sign_in(node.url, client)
         await tab.sees("Nothing has failed")
         views = await tab.page.evaluate(
@@ -217,4 +217,4 @@ async def test_a_tenant_can_open_every_view_that_it_is_offered(node: RunningNode
             assert not re.search("hostile|Drain|NaN|undefined", await tab.text()), view
         await tab.sees("leads")
         assert tab.complaints == []
-        await client.delete(task.id)
+        await client.delete_task(task.id)

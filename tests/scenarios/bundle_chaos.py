@@ -45,7 +45,7 @@ class Tasks:
             assert not answer.rejected
             self.troubles.update(zip(map(str, answer.ids), troubles, strict=True))
             if trouble == "endless":
-                await client.control(str(answer.ids[troubles.index(trouble)]), "cancel")
+                await client.control_task(str(answer.ids[troubles.index(trouble)]), "cancel")
 
     async def are_over(self) -> bool:
         return ended(await cluster(self.mesh.nodes[0])) == len(self.troubles)

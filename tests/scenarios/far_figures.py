@@ -39,7 +39,7 @@ async def timed(node: Node, spec: dict[str, Any]) -> tuple[float, str]:
 
 async def listed(node: Node, task: str) -> bool:
     async with node.client() as client:
-        return any([one.id == task async for one in client.all_tasks()])
+        return any([one.id == task async for one in client.iter_tasks()])
 
 
 async def known(nodes: Sequence[Node], task: str) -> None:

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.tasks import BulkSubmitResult, Shard
 from node.cli.bench_tasks import line
 from tests.bench.rates import table
@@ -128,7 +128,7 @@ async def lag(rate: float, seconds: float) -> tuple[float, float]:
                 waiting.add(asyncio.create_task(submit_one))
             answers = await asyncio.gather(*waiting)
             took = time.monotonic() - began
-            nodes = (await clients[0].cluster()).nodes
+            nodes = (await clients[0].get_cluster()).nodes
             for client in clients:
                 await client.close()
     return sum(answer.accepted for answer in answers) / took, max(n.load["replica_lag_p99"] for n in nodes)

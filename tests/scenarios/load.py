@@ -23,7 +23,7 @@ from typing import Any, Self
 
 import msgspec
 
-from collect_node.client.client import Client, ProblemError, Unreachable
+from collect_node import Client, ProblemError, Unreachable
 from collect_node.schema.tasks import TERMINAL
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, Node, finished, until
@@ -77,7 +77,7 @@ class Load:
             sink = f"out{number}"
             async with node.client() as client:
                 spec = flights.spec(self._rows.total() / self._seconds, sink, "flights.csv")
-                self.collections[(await client.submit(spec)).id] = sink
+                self.collections[(await client.submit_task(spec)).id] = sink
         self._clients = [asyncio.create_task(self._client()) for _ in range(CLIENTS)]
         return self
 
@@ -109,7 +109,7 @@ class Load:
         while True:
             try:
                 if single:
-                    ids = [(await client.submit(SPEC, key=key)).id]
+                    ids = [(await client.submit_task(SPEC, key=key)).id]
                 else:
                     answer = await client.submit_batch(body, key=key)
                     assert not answer.rejected, answer
@@ -136,13 +136,13 @@ class Load:
         task, action = "", rng.choice(sorted(WISHES))
         try:
             async with self._anyone(rng) as client:
-                task = (await client.submit(LATER)).id
+                task = (await client.submit_task(LATER)).id
                 self.wished[task] = ("scheduled", 5)
             async with self._anyone(rng) as client:
                 if action == "patch":
-                    await client.patch(task, {"priority": 7})
+                    await client.update_task(task, {"priority": 7})
                 else:
-                    await client.control(task, action)
+                    await client.control_task(task, action)
             self.wished[task] = WISHES[action]
         except (Unreachable, ProblemError) as error:
             if self.strict:
@@ -154,7 +154,7 @@ class Load:
         """The youngest task and any other, through any node that lives."""
         async with self._anyone(rng) as client:
             for task in (self._youngest, rng.choice(list(self.acknowledged))):
-                assert (await client.task(task)).id == task
+                assert (await client.get_task(task)).id == task
 
     # ---- afterwards
 
@@ -181,7 +181,7 @@ class Load:
     async def _all_over(self, node: Node) -> bool:
         """Whether `node` knows each acknowledged task, and all tasks that it knows have ended well."""
         async with node.client() as client:
-            tasks = [task async for task in client.all_tasks()]
+            tasks = [task async for task in client.iter_tasks()]
         later = {task.id: (task.state, task.priority) for task in tasks if "schedule" in task.spec}
         states = {t.id: t.state for t in tasks if t.id not in later and t.id not in self.collections}
         lost = self.acknowledged - states.keys()

@@ -19,7 +19,7 @@ from typing import IO, NamedTuple, Self, TypeVar
 
 import psutil
 
-from collect_node.client.client import Client, ProblemError, Unreachable
+from collect_node import Client, ProblemError, Unreachable
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TERMINAL, Shard, Task
 from node.address import shifted
@@ -283,28 +283,30 @@ class Mesh:
 
 async def cluster(node: Node) -> Cluster:
     async with node.client() as client:
-        return await client.cluster()
+        return await client.get_cluster()
 
 
 async def submit(node: Node, spec: object, durability: int | None = None) -> Task:
     async with node.client() as client:
-        return await client.submit(spec, durability=durability)
+        return await client.submit_task(spec, durability=durability)
 
 
 async def look(node: Node, ref: str) -> Task:
     async with node.client() as client:
-        return await client.task(ref)
+        return await client.get_task(ref)
 
 
 async def set_rate(node: Node, ref: str, rate: float) -> None:
     """A run that must outlast a step is slow during that step, and fast afterwards."""
     async with node.client() as client:
-        await until(lambda: client.patch(ref, {"limits": {"rate": rate}}), f"task {ref} has the rate {rate}")
+        await until(
+            lambda: client.update_task(ref, {"limits": {"rate": rate}}), f"task {ref} has the rate {rate}"
+        )
 
 
 async def shards(node: Node, ref: str) -> list[Shard]:
     async with node.client() as client:
-        return await client.shards(ref)
+        return await client.list_shards(ref)
 
 
 async def finished(node: Node, ref: str, within: float = 90) -> Task:

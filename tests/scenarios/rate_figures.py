@@ -8,8 +8,8 @@ from pathlib import Path
 
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from msgspec.json import encode
 
-from collect_node.client.client import encode
 from tests.scenarios.mesh import submit
 from tests.scenarios.net import NetMesh
 

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
+from msgspec.json import encode
 
-from collect_node.client.client import encode
 from collect_node.schema.alerts import Silence
 from tests.node.services.alerts.inbox import configure, firing, listening
 from tests.scenarios.mesh import PATIENT, Mesh

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import Client, ProblemError
+from collect_node import Client, ProblemError
 from tests.scenarios.mesh import Mesh, Node, finished, look, submit, until
 from tests.scenarios.test_verify import file_task, rows, verify
 
@@ -33,7 +33,7 @@ def archived(node: Node) -> set[tuple[int, str]]:
 async def counted(node: Node, **states: int) -> None:
     async def agrees() -> bool:
         async with node.client() as client:
-            tasks = (await client.cluster()).tasks
+            tasks = (await client.get_cluster()).tasks
         return all(tasks.get(state, 0) == number for state, number in states.items())
 
     await until(agrees, f"node {node.name} counts {states}", 20, 0.3)
@@ -66,20 +66,20 @@ async def test_ended_tasks_are_archived_everywhere_and_stay_what_they_were(tmp_p
             listed: list[str] = []
             cursor = None
             while True:
-                page = await client.tasks(limit=1000, cursor=cursor)
+                page = await client.list_tasks(limit=1000, cursor=cursor)
                 listed += [task.id for task in page.items]
                 if (cursor := page.next) is None:
                     break
             assert sorted(listed) == sorted([*ids, named.id])
             again = await client.submit_batch(body, key="bulk")  # the archive knows the key
             assert again.ids == answer.ids
-            await client.delete(ids[3])
+            await client.delete_task(ids[3])
         await counted(a, succeeded=TASKS)
         await submit(c, {**json.loads(line(0)), "name": "kept"})
 
         async def twice() -> bool:
             async with Client([a.url]) as client:
-                runs = await client.runs("kept")
+                runs = await client.list_runs("kept")
             return len(runs) == 2 and all(run.state == "succeeded" for run in runs)
 
         await until(twice, "the named task ran again", 20, 0.2)

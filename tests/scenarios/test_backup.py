@@ -42,7 +42,7 @@ async def _later(boot: int) -> bool:
 
 async def _tells(node: Node, ids: list[str]) -> bool:
     async with node.client() as client:
-        return {task.id async for task in client.all_tasks()} >= set(ids)
+        return {task.id async for task in client.iter_tasks()} >= set(ids)
 
 
 async def _all_equal(mesh: Mesh, ids: list[str]) -> None:

@@ -9,7 +9,7 @@ import psutil
 import pytest
 from aiohttp import web
 
-from collect_node.client.client import ProblemError
+from collect_node import ProblemError
 from tests.plugins.http_server import serving
 from tests.plugins.test_bridges import has_ended
 from tests.scenarios.mesh import Mesh, finished, submit, until, written
@@ -83,7 +83,7 @@ async def test_a_crawl_that_is_locked_out_keeps_the_result_until_the_user_accept
 
     async def crawl_again() -> tuple[str, int]:
         async with node.client() as client:
-            await client.control("crawl", "run")
+            await client.control_task("crawl", "run")
         task = await finished(node, "crawl")
         return task.state, len((mesh.root / "out.jsonl").read_bytes().splitlines())
 
@@ -97,7 +97,7 @@ async def test_a_crawl_that_is_locked_out_keeps_the_result_until_the_user_accept
         refused.add("/2")
         assert await crawl_again() == await crawl_again() == ("failed", 3)
         async with node.client() as client:
-            await client.replace("crawl", {**spec, "source": {**source, "links": True}})
+            await client.replace_task("crawl", {**spec, "source": {**source, "links": True}})
         assert await crawl_again() == ("failed", 3)
         async with node.client() as client:
             await client.request("DELETE", "/v1/tasks/crawl/state", dict)

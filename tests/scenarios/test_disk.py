@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import Client, ProblemError
+from collect_node import Client, ProblemError
 from collect_node.schema.tasks import Task
 from tests.scenarios import ledgers
 from tests.scenarios.mesh import Mesh, cluster, look, submit, until
@@ -48,10 +48,10 @@ async def test_a_full_disk_refuses_and_keeps(tmp_path: Path, small_disk: Path, l
         ballast = _fill(small_disk, left)
         async with node.client() as client:
             with pytest.raises(ProblemError, match=str(small_disk)) as refused:
-                await client.submit(SPEC)
+                await client.submit_task(SPEC)
             assert refused.value.problem.status == 507
             assert not refused.value.problem.state_changed
-            assert {task.id async for task in client.all_tasks()} == set(kept)
+            assert {task.id async for task in client.iter_tasks()} == set(kept)
         ballast.unlink()
         kept.append((await until(lambda: submit(node, SPEC), "intake is open again", 10)).id)
         node.send(signal.SIGKILL, workers=True)
@@ -78,7 +78,7 @@ def _damage(data: Path) -> Path:
 
 async def _copied(client: Client, ids: list[str]) -> bool:
     """This node alone has all of them."""
-    return {task.id async for task in client.all_tasks()} == set(ids)
+    return {task.id async for task in client.iter_tasks()} == set(ids)
 
 
 async def test_a_damaged_log_is_refused_and_salvaged(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from tests.scenarios.mesh import PATIENT, Mesh, submit
 
 pytestmark = pytest.mark.processes
@@ -21,7 +21,7 @@ async def test_every_task_is_told_of_at_any_node(tmp_path: Path) -> None:
         members: list[tuple[str, str]] = []
 
         async def follow() -> None:
-            async for event in client.events():
+            async for event in client.stream_events():
                 if event.kind == "task" and event.data["state"] == "succeeded":
                     ended[event.data["task"]] = event.data["run"]
                 elif event.kind == "member":

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import ProblemError
+from collect_node import ProblemError
 from collect_node.schema.cluster import Lock
 from tests.scenarios.mesh import Mesh, Node, until
 
@@ -17,7 +17,7 @@ TTL = 3.0
 
 async def hold(node: Node, name: str, holder: str, token: int | None = None, ttl: float = TTL) -> Lock:
     async with node.client() as client:
-        return await client.hold_lock(name, ttl=ttl, holder=holder, token=token)
+        return await client.acquire_lock(name, ttl=ttl, holder=holder, token=token)
 
 
 async def taken(node: Node, name: str, holder: str, ttl: float = TTL) -> Lock:
@@ -35,7 +35,7 @@ async def voting(*nodes: Node) -> None:
 
         async def answers(node: Node = node) -> bool:
             async with node.client() as client:
-                await client.lock("any")
+                await client.get_lock("any")
             return True
 
         await until(answers, f"node {node.name} deals with locks", 40)
@@ -57,7 +57,7 @@ async def test_a_frozen_nodes_lock_goes_to_another_with_a_larger_token(tmp_path:
         assert status(caught) == 409
         assert "alice" in str(caught.value)
         async with c.client() as client:
-            seen = await client.lock("import")
+            seen = await client.get_lock("import")
         assert (seen.holder, seen.token) == ("alice", first.token)
         renewed = await hold(c, "import", "alice", first.token)
         assert renewed.token == first.token
@@ -78,7 +78,7 @@ async def test_a_frozen_nodes_lock_goes_to_another_with_a_larger_token(tmp_path:
 
         await until(learns, "the node that was frozen learns that its lock is lost", 30)
         async with b.client() as client:
-            assert not (await client.free_lock("import", second.token)).held
+            assert not (await client.release_lock("import", second.token)).held
         third = await taken(a, "import", "alice")
         assert third.token is not None
         assert third.token > second.token
@@ -120,6 +120,6 @@ async def test_a_small_mesh_has_locks_too(tmp_path: Path, names: tuple[str, ...]
             await hold(mesh.nodes[-1], "x", "bob")
         assert status(caught) == 409
         async with mesh.nodes[-1].client() as client:
-            await client.free_lock("x", first.token or 0)
+            await client.release_lock("x", first.token or 0)
         second = await taken(mesh.nodes[-1], "x", "bob")
         assert (second.token or 0) > (first.token or 0)

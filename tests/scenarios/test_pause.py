@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import ProblemError
+from collect_node import ProblemError
 from collect_node.schema.tasks import TERMINAL
 from node.core.quorum.quorum import LeaseConfig
 from tests.scenarios import flights
@@ -45,7 +45,7 @@ async def test_the_lone_side_stops_within_the_ttl_and_goes_on_afterwards(tmp_pat
         stopped = files(mesh.root / "out")
         await reason(lone, task, "paused: this side of the network partition has no majority")
         async with lone.client() as client:
-            told = await client.why(task)
+            told = await client.explain_task(task)
         assert any("no majority" in line for line in told.reasons), told
         await asyncio.sleep(2)
         assert files(mesh.root / "out") == stopped

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, Place, finished, shards, submit
 from tests.scenarios.rights import needs_mounts
@@ -66,5 +66,5 @@ async def test_a_shared_folder_is_worked_in_by_several(tmp_path: Path) -> None:
         assert not any((tmp_path / "root").iterdir())
         flights.check_published(real / "out", flights.expected())
         async with Client([mesh.nodes[-1].url]) as client:
-            await client.export(task, tmp_path / "export.jsonl")
+            await client.export_records(task, tmp_path / "export.jsonl")
         assert len((tmp_path / "export.jsonl").read_bytes().splitlines()) == flights.ROWS

@@ -74,7 +74,7 @@ class RegionMesh(NetMesh):
 
     async def act(self, node: Node, action: str, task: Task) -> Task:
         async with node.client() as client:
-            return await client.control(task.id, action)
+            return await client.control_task(task.id, action)
 
     def rows(self, name: str) -> list[int]:
         """What the task of this name has published."""
@@ -136,7 +136,7 @@ async def test_a_region_that_is_cut_off_goes_on_and_merges(tmp_path: Path) -> No
                 assert (await finished(node, task.id)).state == "succeeded", (node.name, task.name)
             assert (await finished(node, gone.id)).state == "cancelled"
             async with node.client() as client:
-                listed = {task.name async for task in client.all_tasks()}
+                listed = {task.name async for task in client.iter_tasks()}
             assert listed == {"before", "pinned", "inside", "outside", "held", "gone"}
         for name in ("before", "pinned", "inside", "outside", "held"):
             assert mesh.rows(name) == list(range(ROWS)), name

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import ProblemError
+from collect_node import ProblemError
 from tests.scenarios.mesh import finished, look, shards, submit, until, written
 from tests.scenarios.rights import needs_networks
 from tests.scenarios.test_locks import voting

@@ -44,7 +44,7 @@ async def test_what_was_acknowledged_survives_the_death_of_all(tmp_path: Path) -
     async with Mesh(tmp_path) as mesh:
         async with mesh.nodes[0].client() as client:
             spec = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
-            ids = {(await client.submit({**spec, "name": f"task-{number}"})).id for number in range(40)}
+            ids = {(await client.submit_task({**spec, "name": f"task-{number}"})).id for number in range(40)}
         for node in mesh.nodes:
             node.send(signal.SIGKILL, workers=True)
         await asyncio.gather(*(node.ended() for node in mesh.nodes))
@@ -52,7 +52,7 @@ async def test_what_was_acknowledged_survives_the_death_of_all(tmp_path: Path) -
         await mesh.ready()
         for node in mesh.nodes:
             async with node.client() as client:
-                assert {task.id async for task in client.all_tasks()} == ids
+                assert {task.id async for task in client.iter_tasks()} == ids
 
 
 async def test_a_life_that_was_lived_before_ends_at_once(tmp_path: Path) -> None:
@@ -68,7 +68,7 @@ async def test_a_life_that_was_lived_before_ends_at_once(tmp_path: Path) -> None
         await old.start()
         await mesh.ready()
         async with old.client() as client:
-            ids = {(await client.submit(spec)).id for _ in range(20)}
+            ids = {(await client.submit_task(spec)).id for _ in range(20)}
         old.send(signal.SIGKILL, workers=True)
         await old.ended()
         shutil.rmtree(old.data)
@@ -80,8 +80,8 @@ async def test_a_life_that_was_lived_before_ends_at_once(tmp_path: Path) -> None
         await old.start()
         await mesh.ready()
         async with old.client() as client:
-            ids.add((await client.submit(spec)).id)
-            assert {task.id async for task in client.all_tasks()} == ids
+            ids.add((await client.submit_task(spec)).id)
+            assert {task.id async for task in client.iter_tasks()} == ids
         for node in others:
             async with node.client() as client:
-                assert {task.id async for task in client.all_tasks()} == ids
+                assert {task.id async for task in client.iter_tasks()} == ids

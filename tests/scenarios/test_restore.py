@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.backup import BackupStatus
 from node.backup.objects import new_keys
 from node.cli.app import run
@@ -50,7 +50,7 @@ async def _backed_up(client: Client) -> None:
 
 
 async def _priorities(client: Client) -> dict[str | None, int]:
-    return {task.name: task.priority async for task in client.all_tasks(name="t*")}
+    return {task.name: task.priority async for task in client.iter_tasks(name="t*")}
 
 
 async def test_a_killed_mesh_is_restored_to_an_instant(
@@ -67,21 +67,23 @@ async def test_a_killed_mesh_is_restored_to_an_instant(
     sent: list[tuple[int, Any]] = []
     async with mesh, Client([node.url for node in mesh.nodes]) as client:
         load = asyncio.create_task(_load(client, sent))
-        await client.submit(COPY)
+        await client.submit_task(COPY)
         for name, priority in truth.items():
-            await client.patch((await client.submit({**YEARLY, "name": name})).id, {"priority": priority})
+            await client.update_task(
+                (await client.submit_task({**YEARLY, "name": name})).id, {"priority": priority}
+            )
         await written(mesh.nodes[0], "copy", 1)
 
         async def stewards_know() -> bool:
             return await _priorities(client) == truth
 
         await until(stewards_know, "the stewards know all changes")
-        before = {task.id async for task in client.all_tasks()}
+        before = {task.id async for task in client.iter_tasks()}
         await _backed_up(client)
         at_ms = wall_ms() - 1
-        await client.delete("t1")
-        await client.patch("t2", {"priority": 9})
-        await client.submit({**YEARLY, "name": "too-late"})
+        await client.delete_task("t1")
+        await client.update_task("t2", {"priority": 9})
+        await client.submit_task({**YEARLY, "name": "too-late"})
         await _backed_up(client)
         load.cancel()
         await asyncio.gather(load, return_exceptions=True)
@@ -92,11 +94,11 @@ async def test_a_killed_mesh_is_restored_to_an_instant(
         assert await asyncio.to_thread(run, [*restore, "--yes"]) == OK
         async with Client([new.url]) as client:
             assert await _priorities(client) == truth
-            restored = {task.id async for task in client.all_tasks()}
+            restored = {task.id async for task in client.iter_tasks()}
             assert before <= restored
             assert restored.isdisjoint(task for began, ids in sent if began > at_ms for task in ids)
-            assert (await client.patch("copy", {"limits": {"rate": 1e9}})).state == "paused"
-            await client.control("copy", "resume")
+            assert (await client.update_task("copy", {"limits": {"rate": 1e9}})).state == "paused"
+            await client.control_task("copy", "resume")
             assert (await over(client, "copy")).state == "succeeded"
         lines = [line for part in mesh.root.glob("out/*.jsonl") for line in part.read_text().splitlines()]
         assert sorted(json.loads(line)["n"] for line in lines) == list(range(ROWS))

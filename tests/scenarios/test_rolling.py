@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import ProblemError
+from collect_node import ProblemError
 from tests.scenarios import flights
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import PATIENT, Mesh, Node, cluster, finished, holders, look, submit, until, written
@@ -72,13 +72,13 @@ async def test_any_node_answers_for_any_task(tmp_path: Path) -> None:
         ids = [(await submit(node, spec)).id for node in mesh.nodes for _ in range(4)]
         for node in mesh.nodes:
             async with node.client() as client:
-                assert [(await client.task(ref)).id for ref in ids] == ids
-                assert {task.id async for task in client.all_tasks()} == set(ids)
+                assert [(await client.get_task(ref)).id for ref in ids] == ids
+                assert {task.id async for task in client.iter_tasks()} == set(ids)
         for turn, ref in enumerate(ids):
             by, other = mesh.nodes[turn % 3], mesh.nodes[(turn + 1) % 3]
             async with by.client() as client:
-                assert (await client.control(ref, "pause")).state == "paused"
-                assert (await client.patch(ref, {"priority": 7})).priority == 7
+                assert (await client.control_task(ref, "pause")).state == "paused"
+                assert (await client.update_task(ref, {"priority": 7})).priority == 7
 
             async def told(ref: str = ref, other: Node = other) -> bool:
                 seen = await look(other, ref)
@@ -87,11 +87,11 @@ async def test_any_node_answers_for_any_task(tmp_path: Path) -> None:
             await until(told, "another node tells of the pause and the priority", 10)
         for turn, ref in enumerate(ids):
             async with mesh.nodes[(turn + 2) % 3].client() as client:
-                await client.control(ref, "cancel")
-                await client.delete(ref)
+                await client.control_task(ref, "cancel")
+                await client.delete_task(ref)
         for node in mesh.nodes:
             async with node.client() as client:
                 for ref in ids:
                     with pytest.raises(ProblemError, match=ref) as gone:
-                        await client.task(ref)
+                        await client.get_task(ref)
                     assert gone.value.problem.status == 404

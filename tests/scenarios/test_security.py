@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import ProblemError
+from collect_node import ProblemError
 from collect_node.schema.cluster import Node as Seen
 from tests.scenarios.mesh import Mesh, Node, cluster, until
 
@@ -69,21 +69,21 @@ async def test_an_expired_or_withdrawn_token_is_worthless(tmp_path: Path) -> Non
     async with Mesh(tmp_path, ("a",)) as mesh:
         (a,) = mesh.nodes
         async with a.client() as client:
-            short = await client.issue_token(expires="1s", uses=1)
-            withdrawn = await client.issue_token(expires="1h", uses=5)
-            assert (await client.withdraw_token(withdrawn.id)).state == "withdrawn"
+            short = await client.create_join_token(expires="1s", uses=1)
+            withdrawn = await client.create_join_token(expires="1h", uses=5)
+            assert (await client.withdraw_join_token(withdrawn.id)).state == "withdrawn"
             for wrong in (
                 {"expires": "0s", "uses": 1},
                 {"expires": "31d", "uses": 1},
                 {"expires": 60, "uses": 0},
             ):
                 with pytest.raises(ProblemError) as caught:
-                    await client.issue_token(**wrong)
+                    await client.create_join_token(**wrong)
                 assert caught.value.problem.status == 422
 
         async def expired() -> bool:
             async with a.client() as client:
-                return any(one.state == "expired" for one in await client.join_tokens())
+                return any(one.state == "expired" for one in await client.list_join_tokens())
 
         await until(expired, "the short token expires")
         newcomer = Node("b", tmp_path, mesh.config)

@@ -5,8 +5,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.json import encode
 
-from collect_node.client.client import Client, ProblemError, encode
+from collect_node import Client, ProblemError
 from collect_node.schema.cluster import SettingList, SettingRevision
 from tests.scenarios.mesh import until
 from tests.scenarios.net import NetMesh
@@ -22,8 +23,8 @@ async def change(client: Client, changes: dict[str, Any]) -> None:
 async def test_both_sides_of_a_cut_become_one(tmp_path: Path) -> None:
     async with NetMesh(tmp_path, "abc") as mesh, mesh.node("a").client() as a, mesh.node("b").client() as b:
         token = (await a.create_access_token("leaked", role="viewer")).token
-        await until(b.access_tokens, "b knows the token")
-        events = aiter(b.events(after="unknown"))
+        await until(b.list_access_tokens, "b knows the token")
+        events = aiter(b.stream_events(after="unknown"))
         assert (await anext(events)).kind == "reset"
 
         mesh.net.cut("a", "bc")
@@ -32,7 +33,7 @@ async def test_both_sides_of_a_cut_become_one(tmp_path: Path) -> None:
         await change(b, {"tenants.right": {"tasks": 5}})
         await change(b, {"limits.concurrency": 2})
         async with Client([b.url], token) as thief:
-            await thief.plugins()
+            await thief.list_plugins()
         await mesh.node("a").kill()  # so only its disk has the changes, and no socket that waits for the heal
         mesh.net.heal()
         await mesh.start(mesh.node("a"))
@@ -48,13 +49,13 @@ async def test_both_sides_of_a_cut_become_one(tmp_path: Path) -> None:
             async with node.client() as client, Client([client.url], token) as thief:
                 await is_healed(client)
                 with pytest.raises(ProblemError, match="was revoked"):
-                    await thief.plugins()
+                    await thief.list_plugins()
 
 
 async def is_healed(client: Client) -> None:
     async def in_step() -> SettingList | None:
         found = await client.request("GET", "/v1/config", SettingList)
-        revoked = (await client.access_tokens())[0].state == "revoked"
+        revoked = (await client.list_access_tokens())[0].state == "revoked"
         return found if revoked and sum(node.in_step for node in found.nodes) == 3 else None
 
     values = {

@@ -83,7 +83,7 @@ async def test_a_busy_mesh_gives_no_false_alarm(tmp_path: Path) -> None:
         rounds = 0
         while not done.done():
             async with mesh.nodes[rounds % 3].client() as client:
-                await asyncio.gather(*(client.submit(SHORT) for _ in range(50)))
+                await asyncio.gather(*(client.submit_task(SHORT) for _ in range(50)))
             assert (await verify(mesh.nodes[rounds % 3], "--deep"))[:2] == (0, [])
             rounds += 1
             if rounds == 1:
@@ -117,7 +117,7 @@ async def test_damage_in_a_running_log_is_found_and_mended(tmp_path: Path) -> No
 
         async def all_there() -> bool:
             async with broken.client() as client:
-                return {task.id async for task in client.all_tasks()} == ids
+                return {task.id async for task in client.iter_tasks()} == ids
 
         await until(all_there, "the mended node tells of all tasks alone", 30)
 
@@ -146,7 +146,7 @@ async def test_a_node_that_finds_damage_when_it_resends_mends_its_log(tmp_path: 
         await mesh.ready()
         assert (await verify(other))[:2] == (0, [])
         async with away.client() as client:
-            assert {task.id async for task in client.all_tasks()} == ids
+            assert {task.id async for task in client.iter_tasks()} == ids
 
 
 async def test_a_node_alone_loses_nothing_while_it_runs(tmp_path: Path) -> None:
@@ -163,7 +163,7 @@ async def test_a_node_alone_loses_nothing_while_it_runs(tmp_path: Path) -> None:
 
         async def all_there() -> bool:
             async with alone.client() as client:
-                return {task.id async for task in client.all_tasks()} == ids
+                return {task.id async for task in client.iter_tasks()} == ids
 
         await until(all_there, "it still has every task", 30)
 

@@ -9,7 +9,7 @@ import sys
 from functools import partial
 from typing import NamedTuple
 
-from collect_node.client.connection import ROUNDS, TIMEOUT, pause_after
+from collect_node.client.connection import MIN_ROUNDS, TIMEOUT, compute_retry_delay
 from gossip.config import SwimConfig
 from node.core.user_facts import group
 from sharding.slots import LOCAL
@@ -76,7 +76,7 @@ class Request:
         self._rounds += place == 0
         if place < len(self._nodes):
             self._wait(place, self._nodes[place].life, clock.now + TIMEOUT, sent=False)
-        elif (pause := pause_after(self._rounds, self._began + TIMEOUT - clock.now)) is not None:
+        elif (pause := compute_retry_delay(self._rounds, self._began + TIMEOUT - clock.now)) is not None:
             clock.after(pause, partial(self._ask, 0))
         else:
             self._end(answered=False)
@@ -150,7 +150,7 @@ def main(hours: int) -> int:
         played = pool.map(play, range(1, hours * 3600 // SECONDS + 1), chunksize=1)
     outcomes = [one for _, some in played for one in some]
     for one in outcomes:
-        if one.rounds > ROUNDS or not one.answered:
+        if one.rounds > MIN_ROUNDS or not one.answered:
             print(f"{one.found}; {'answered' if one.answered else 'GIVEN UP'} after {one.seconds:.1f} s")
     times = [one.seconds for one in outcomes if one.answered]
     print(f"{sum(count for count, _ in played):,} short faults and {len(played)} long ones")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from node.service import Service
 from node.services import SERVICES
 from tests.node.running import RunningNode, over, ready
@@ -138,8 +138,10 @@ def test_an_unknown_key_does_nothing(node: RunningNode) -> None:
 async def test_sorting_and_the_filter_reach_all_tasks(node: RunningNode) -> None:
     async with Client([node.url], None) as client:
         for n in range(6):
-            await client.submit({**TASK, "name": f"feed-{n}", "schedule": "0 0 1 1 *", "priority": 4 + n})
-        done = (await client.submit({**TASK, "name": "feed-done"})).id
+            await client.submit_task(
+                {**TASK, "name": f"feed-{n}", "schedule": "0 0 1 1 *", "priority": 4 + n}
+            )
+        done = (await client.submit_task({**TASK, "name": "feed-done"})).id
         await over(client, done)
         watcher = Watcher(client, Clock())
         await watcher.refresh(Looking(sort="priority"), rows=1)
@@ -169,7 +171,7 @@ async def test_goes_on_through_another_node(tmp_path: Path) -> None:
         first.run(ready(first.app, second.app))
         async with Client([first.url], None) as client:
             watcher = Watcher(client, clock)
-            await client.submit({"name": "weather", **TASK})
+            await client.submit_task({"name": "weather", **TASK})
             await watcher.refresh(Looking(), rows=50)
             assert {row.name for row in members(watcher.snapshot)} == {"first", "second"}
             assert [row.name for row in tasks(watcher.snapshot, Looking())] == ["weather"]
@@ -192,7 +194,7 @@ async def test_a_glance_leaves_what_is_known_of_tasks(tmp_path: Path) -> None:
     with closing(warned(tmp_path)) as node:
         async with Client([node.url], None) as client:
             watcher = Watcher(client, clock, "lab")
-            await client.submit({"name": "weather", **TASK})
+            await client.submit_task({"name": "weather", **TASK})
             await watcher.refresh(Looking(), rows=50)
             clock.now = 105.0
             await watcher.glance()
@@ -209,7 +211,7 @@ async def test_drill_and_control(node: RunningNode) -> None:
     async with Client([node.url], None) as client:
         watcher = Watcher(client, Clock())
         source, limits = {"plugin": "bench", "records": 1000}, {"rate": "10/s", "batch_records": 1}
-        task = await client.submit({**TASK, "name": "slow", "source": source, "limits": limits})
+        task = await client.submit_task({**TASK, "name": "slow", "source": source, "limits": limits})
         looking = Looking(filter="slow")
         await watcher.refresh(looking, rows=50)
         looking, _ = press(looking, "enter", watcher.snapshot)
@@ -228,14 +230,14 @@ async def test_drill_and_control(node: RunningNode) -> None:
             "rate=5/s: 1 of 2 tasks; gone: "
         )
         await watcher.control("priority=8", task.id)
-        changed = await client.task(task.id)
+        changed = await client.get_task(task.id)
         assert (changed.priority, changed.spec["limits"]["rate"]) == (8, 5)
 
 
 async def test_every_page_has_its_text(node: RunningNode) -> None:
     async with Client([node.url], None) as client:
         watcher = Watcher(client, Clock())
-        task = await over(client, (await client.submit({**TASK, "expect": {"records": 4711}})).id)
+        task = await over(client, (await client.submit_task({**TASK, "expect": {"records": 4711}})).id)
         await create(client, "paged", tasks=711)
         await client.request("POST", "/v1/alerts", dict, body=b'{"text": "room 711"}')
         for name in OF_TASK | OF_MESH:
@@ -245,8 +247,8 @@ async def test_every_page_has_its_text(node: RunningNode) -> None:
 
 async def test_a_tenant_watches_its_own_tasks(node: RunningNode) -> None:
     async with Client([node.url]) as owner, Client([node.url], await create(owner, "watching")) as client:
-        await owner.submit({**TASK, "name": "foreign"})
-        await over(client, (await client.submit({**TASK, "name": "own"})).id)
+        await owner.submit_task({**TASK, "name": "foreign"})
+        await over(client, (await client.submit_task({**TASK, "name": "own"})).id)
         watcher = Watcher(client, Clock())
         await watcher.refresh(Looking(), rows=50)
         assert [row.name for row in tasks(watcher.snapshot, Looking())] == ["own"]

@@ -19,9 +19,9 @@ import msgspec
 from structlog import get_logger
 from yarl import URL
 
+from collect_node.plugin.hosts import is_loopback
 from collect_node.schema.access import LoginCode, LoginStart, Role
 from collect_node.schema.spec import Name, Seconds
-from node.address import is_loopback
 from node.config.setting import Setting
 from node.problems import Refused, refuse
 from node.runtime.settings import MeshSettings

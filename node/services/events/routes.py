@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from aiohttp import web
 
-from collect_node.client.sse import HEARTBEAT, encode_frame, frame_of
+from collect_node.client.sse import HEARTBEAT, build_frame, encode_frame
 from node.api.context import CONTEXT
 from node.api.request import check_parameters
 from node.api.response import EVENTS
@@ -100,7 +100,7 @@ def resume_point(epoch: str, given: str | None) -> int | None:
 
 def frame(epoch: str, number: int, kind: str, data: dict[str, Any]) -> bytes:
     """One event as it is sent."""
-    return encode_frame(frame_of(f"{epoch}.{number}", kind, data))
+    return encode_frame(build_frame(f"{epoch}.{number}", kind, data))
 
 
 ROUTES = (

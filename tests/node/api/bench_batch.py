@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.client.client import Client
+from collect_node import Client
 from node.services.tasks.router import Submitted, TaskRouter
 from node.spec.check import Checked
 from tests.node.running import RunningNode

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 from aiohttp import ClientSession, web
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.tasks import Task
 from node.api.app import create_app
 from node.api.openapi import OpenApiRoutes
@@ -54,7 +54,7 @@ def partial(node: RunningNode) -> Task:
 
     async def run() -> Task:
         async with Client([node.url]) as client:
-            return await over(client, (await client.submit({"source": source, "sink": sink})).id)
+            return await over(client, (await client.submit_task({"source": source, "sink": sink})).id)
 
     return node.run(run())
 

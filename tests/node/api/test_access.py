@@ -65,18 +65,20 @@ def test_all_nodes_of_a_mesh_have_one_token_which_only_their_user_can_read(tmp_p
 def test_a_client_finds_the_token_of_a_node_on_this_host_only(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("secret-of-the-operator\n")
-    forget = tokens.remember(4711, file)
+    forget = tokens.link_token(4711, file)
     assert (
-        tokens.find("http://127.0.0.1:4711") == tokens.find("http://[::1]:4711") == "secret-of-the-operator"
+        tokens.find_token("http://127.0.0.1:4711")
+        == tokens.find_token("http://[::1]:4711")
+        == "secret-of-the-operator"
     )
-    assert tokens.find("http://127.0.0.1:4712") is tokens.find("http://example.org:4711") is None
-    later = tokens.remember(4711, tmp_path / "of-a-later-node")
+    assert tokens.find_token("http://127.0.0.1:4712") is tokens.find_token("http://example.org:4711") is None
+    later = tokens.link_token(4711, tmp_path / "of-a-later-node")
     forget()
-    assert tokens.find("http://127.0.0.1:4711") is None
+    assert tokens.find_token("http://127.0.0.1:4711") is None
     file.rename(tmp_path / "of-a-later-node")
-    assert tokens.find("http://127.0.0.1:4711"), "a node that has ended leaves the link of a later one"
+    assert tokens.find_token("http://127.0.0.1:4711"), "a node that has ended leaves the link of a later one"
     later()
-    assert tokens.find("http://127.0.0.1:4711") is None
+    assert tokens.find_token("http://127.0.0.1:4711") is None
 
 
 async def test_a_new_token_counts_and_wrong_ones_are_logged(

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession
 
-from collect_node.client.client import Client, ProblemError
+from collect_node import Client, ProblemError
 from tests.node.running import RunningNode
 from tests.node.transport.kit import until
 
@@ -17,25 +17,25 @@ async def test_the_client_speaks_every_operation(tmp_path: Path) -> None:
     with closing(RunningNode(tmp_path, "first")) as first:
         async with Client([first.url]) as client:
             token = first.app.api_token.path.read_text()
-            issued = await client.issue_token(expires="10m", uses=3)
+            issued = await client.create_join_token(expires="10m", uses=3)
             assert (issued.uses, issued.command) == (3, f"collect-node --join {issued.token}")
             with closing(RunningNode(tmp_path, "second", join=issued.token)) as second:
-                assert (await client.join_tokens())[0].used == [second.app.me]
-            assert (await client.withdraw_token(issued.id)).state == "withdrawn"
+                assert (await client.list_join_tokens())[0].used == [second.app.me]
+            assert (await client.withdraw_join_token(issued.id)).state == "withdrawn"
             assert (await client.rotate_key()).generation == 1
             verdict = await client.revoke_node("second")
             assert (verdict.node, verdict.revoked, verdict.generation) == (second.app.me, True, 2)
-            assert await client.revoked_nodes() == [verdict]
+            assert await client.list_revoked_nodes() == [verdict]
             assert not (await client.readmit_node("second")).revoked
             assert (await client.revoke_node("second", keep_key=True)).generation == 2
             assert not (await client.readmit_node("second")).revoked
-            assert await client.revoked_nodes() == []
+            assert await client.list_revoked_nodes() == []
             with pytest.raises(ProblemError, match="there is no join token 'none'") as caught:
-                await client.withdraw_token("none")
+                await client.withdraw_join_token("none")
             assert caught.value.problem.status == 404
             changed = lambda: first.app.api_token.path.read_text() != token  # noqa: E731
             await until(changed, "the token of the API follows the key")
-            assert (await client.join_tokens())[0].state == "withdrawn", "the client follows too"
+            assert (await client.list_join_tokens())[0].state == "withdrawn", "the client follows too"
 
 
 async def test_a_token_is_made_by_default_for_one_node_and_an_hour(http: ClientSession) -> None:
@@ -64,9 +64,9 @@ async def test_a_token_is_made_by_default_for_one_node_and_an_hour(http: ClientS
 async def test_wrong_requests_are_refused_with_the_field(
     node: RunningNode, client: Client, http: ClientSession, path: str, body: dict[str, Any], pointer: str
 ) -> None:
-    key, tokens = node.root / ".first" / "cluster.key", await client.join_tokens()
+    key, tokens = node.root / ".first" / "cluster.key", await client.list_join_tokens()
     before = key.read_bytes()
     async with http.post(f"/v1/{path}", json=body) as response:
         assert response.status == 422
         assert [error["pointer"] for error in (await response.json())["errors"]] == [pointer]
-    assert (key.read_bytes(), await client.join_tokens()) == (before, tokens)
+    assert (key.read_bytes(), await client.list_join_tokens()) == (before, tokens)

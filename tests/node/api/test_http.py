@@ -13,7 +13,7 @@ from aiohttp import ClientSession, ClientTimeout, web
 from openapi_spec_validator import validate
 from yarl import URL
 
-from collect_node.client.client import Client, ProblemError
+from collect_node import Client, ProblemError
 from collect_node.schema.tasks import Problem, Task
 from node.api.auth import ExposureError, check_exposure
 from node.api.openapi import describe
@@ -114,7 +114,7 @@ async def test_a_body_that_breaks_off_is_no_fault_of_the_node(
         await writer.drain()
         writer.close()
         await writer.wait_closed()
-    await client.cluster()
+    await client.get_cluster()
     assert "failed" not in caplog.text
 
 
@@ -159,8 +159,8 @@ async def test_a_token_of_the_operator_replaces_the_one_of_the_mesh(tmp_path: Pa
     with closing(RunningNode(tmp_path, settings={"http.token_file": str(given)})) as node:
         assert not (tmp_path / ".first" / "api.token").exists()
         async with Client([node.url]) as found, Client([node.url], "canary-of-the-operator") as told:
-            assert (await found.submit(GOOD)).id
-            assert (await told.submit(GOOD)).id
+            assert (await found.submit_task(GOOD)).id
+            assert (await told.submit_task(GOOD)).id
         given.write_text("another-of-the-operator")
         async with Client([node.url], "another-of-the-operator") as client:
             await until_accepted(client)
@@ -170,7 +170,7 @@ async def until_accepted(client: Client) -> None:
     async with asyncio.timeout(20):
         while True:
             with suppress(ProblemError):
-                await client.cluster()
+                await client.get_cluster()
                 return
             await asyncio.sleep(0.1)
 
@@ -211,7 +211,7 @@ async def test_a_node_without_room_on_its_disk_takes_no_tasks(
             async with ClientSession(node.url) as stranger, stranger.get("/readyz") as response:
                 assert (response.status, await response.json()) == (503, {"status": "not ready"})
             with pytest.raises(ProblemError, match="takes nothing new: only 0 MiB are free") as caught:
-                await client.submit(GOOD)
+                await client.submit_task(GOOD)
             assert (caught.value.problem.status, caught.value.retry_after) == (507, 5)
             lines = msgspec.json.encode(GOOD) + b"\n" + msgspec.json.encode(GOOD)
             async with http.post("/v1/tasks/batch", data=lines, headers=head) as response:
@@ -225,7 +225,7 @@ async def test_mesh(tmp_path: Path) -> None:
     ):
         first.run(ready(first.app, second.app))
         async with Client([first.url]) as client:
-            cluster = await client.cluster()
+            cluster = await client.get_cluster()
             assert cluster.node == first.app.me
             assert [node.load["refused"] for node in cluster.nodes] == [0, 0], "there were no strangers"
             assert (await client.control_node("second", "pause")).paused
@@ -236,15 +236,15 @@ async def test_mesh(tmp_path: Path) -> None:
             first.run(until(lambda: second.app.me not in first.app.core.ownership.live(), "it is gone"))
             forgotten = await client.forget_node(second.app.me)
             assert (forgotten.id, forgotten.state) == (second.app.me, "left")
-            kinds = {(plugin["kind"], plugin["name"]) for plugin in await client.plugins()}
+            kinds = {(plugin["kind"], plugin["name"]) for plugin in await client.list_plugins()}
             assert ("collector", "csv") in kinds
-            assert (await client.health()).status == "ok"
+            assert (await client.get_node_health()).status == "ok"
 
 
 async def heard(client: Client, count: int, **arguments: Any) -> list[tuple[str, str, dict[str, Any]]]:
     found = []
     async with asyncio.timeout(10):
-        stream = client.events(**arguments)
+        stream = client.stream_events(**arguments)
         async for event in stream:
             found.append((event.id, event.kind, event.data))
             if len(found) == count:
@@ -256,12 +256,12 @@ async def heard(client: Client, count: int, **arguments: Any) -> list[tuple[str,
 async def test_events_go_on_after_the_last_one_seen(client: Client) -> None:
     listening = asyncio.create_task(heard(client, 2))
     while not listening.done():
-        await client.submit(GOOD)
+        await client.submit_task(GOOD)
     first, second = await listening
     assert (first[1], first[2]["state"]) == ("task", "succeeded")
     missed = await heard(client, 1, after=first[0])
     assert missed == [second]
-    last = (await client.submit(GOOD)).id
+    last = (await client.submit_task(GOOD)).id
     assert [event[2]["task"] for event in await heard(client, 1, after=first[0], task=last)] == [last]
 
 
@@ -272,11 +272,11 @@ async def test_whose_events_are_meant(
     node: RunningNode, client: Client, http: ClientSession, query: str, mesh: bool
 ) -> None:
     again = {**GOOD, "name": "whose-events"}
-    task = (await over(client, (await client.submit(again)).id)).id
+    task = (await over(client, (await client.submit_task(again)).id)).id
     asked = query + task if query.endswith("=") else query
     async with http.get(f"/v1/events{asked}") as response:
         await response.content.readuntil(b"\n\n")
-        await client.submit(again)
+        await client.submit_task(again)
         at = (await response.content.readuntil(b"\n\n")).split()[1].decode()
     other = "" if mesh else "?scope=cluster"
     async with http.get(f"/v1/events{other}", headers={"Last-Event-ID": at}) as response:
@@ -331,7 +331,7 @@ async def test_what_is_under_way_does_not_hold_up_the_end(
 
 
 async def test_the_description_is_valid_and_complete(node: RunningNode, client: Client) -> None:
-    document = await client.openapi()
+    document = await client.get_openapi()
     validate(document)
     assert document["info"]["version"] == node.app.version
     described = {

@@ -6,22 +6,22 @@ import pytest
 from aiohttp import ClientSession
 from yarl import URL
 
-from collect_node.client.client import Client, ProblemError
+from collect_node import Client, ProblemError
 from tests.node.running import RunningNode
 
 
 async def test_take_renew_read_free(client: Client) -> None:
-    taken = await client.hold_lock("import", ttl=20, holder="alice")
+    taken = await client.acquire_lock("import", ttl=20, holder="alice")
     assert (taken.held, taken.holder) == (True, "alice")
     assert taken.token is not None
     with pytest.raises(ProblemError) as caught:
-        await client.hold_lock("import", holder="bob")
+        await client.acquire_lock("import", holder="bob")
     assert caught.value.problem.status == 409
-    assert (await client.hold_lock("import", token=taken.token)).token == taken.token
-    assert (await client.lock("import")).token == taken.token
-    assert not (await client.lock("import", tenant="other")).held
-    assert not (await client.free_lock("import", taken.token)).held
-    assert not (await client.lock("import")).held
+    assert (await client.acquire_lock("import", token=taken.token)).token == taken.token
+    assert (await client.get_lock("import")).token == taken.token
+    assert not (await client.get_lock("import", tenant="other")).held
+    assert not (await client.release_lock("import", taken.token)).held
+    assert not (await client.get_lock("import")).held
 
 
 @pytest.mark.parametrize(

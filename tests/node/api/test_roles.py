@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 import pytest
 from aiohttp import ClientSession
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.access import ROLES
 from node.api.route import Route
 from tests.node.api.conftest import ROUTES

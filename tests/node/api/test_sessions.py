@@ -7,7 +7,7 @@ import pytest
 from aiohttp import ClientSession, CookieJar
 from yarl import URL
 
-from collect_node.client.client import Client
+from collect_node import Client
 from node.api import sessions
 from node.api.sessions import HEADER
 from node.clock import boottime
@@ -48,7 +48,7 @@ async def test_a_session_needs_both_halves(node: RunningNode) -> None:
 
 
 async def test_a_code_opens_one_session(node: RunningNode, client: Client) -> None:
-    code = (await client.session_code()).code
+    code = (await client.create_session_code()).code
     async with browser(node) as http:
         key = await enter(http, f"Code {code}")
         assert await status(http, key) == 200
@@ -59,7 +59,7 @@ async def test_a_code_opens_one_session(node: RunningNode, client: Client) -> No
 async def test_a_session_ends(node: RunningNode, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     now = boottime()
     async with browser(node) as http:
-        code = (await client.session_code()).code
+        code = (await client.create_session_code()).code
         key = await enter(http, node.headers["Authorization"])
         monkeypatch.setattr(sessions, "boottime", lambda: now + sessions.SESSION_LIFE - 60)
         assert await status(http, key) == 200, "use prolongs it"

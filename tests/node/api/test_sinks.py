@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession
 
-from collect_node.client.client import Client, ProblemError
+from collect_node import Client, ProblemError
 
 SOURCE = {"plugin": "bench", "records": 10}
 SINK = {"plugin": "discard"}
@@ -17,7 +17,7 @@ def spec(name: str, *sinks: str, **more: Any) -> dict[str, Any]:
 
 
 async def names(client: Client, name: str) -> list[str]:
-    return sorted(task.name or "" for task in (await client.tasks(name=name)).items)
+    return sorted(task.name or "" for task in (await client.list_tasks(name=name)).items)
 
 
 async def test_the_answer_is_a_task_for_each_sink(client: Client, http: ClientSession) -> None:
@@ -29,56 +29,56 @@ async def test_the_answer_is_a_task_for_each_sink(client: Client, http: ClientSe
             answers.append([(task["name"], task["id"]) for task in await response.json()])
     assert [name for name, _ in answers[0]] == ["apart.lake", "apart.shop"]
     assert answers[1] == answers[0], "the same request again is the same tasks"
-    assert (await client.task("apart.shop")).spec["sink"] == [SINK]
+    assert (await client.get_task("apart.shop")).spec["sink"] == [SINK]
 
 
 async def test_a_name_finds_all_its_sinks(client: Client) -> None:
-    await client.submit_sinks(spec("found", "lake", "shop"))
+    await client.submit_with_sinks(spec("found", "lake", "shop"))
     assert await names(client, "found") == ["found.lake", "found.shop"]
-    assert [task.name for task in await client.named("found")] == ["found.lake", "found.shop"]
-    assert await client.control_many("pause", name="found", tenant="default") == 2
-    await client.control("found.lake", "resume")
-    assert [task.state for task in await client.named("found")] == ["scheduled", "paused"]
+    assert [task.name for task in await client.find_tasks("found")] == ["found.lake", "found.shop"]
+    assert await client.control_tasks("pause", name="found", tenant="default") == 2
+    await client.control_task("found.lake", "resume")
+    assert [task.state for task in await client.find_tasks("found")] == ["scheduled", "paused"]
     with pytest.raises(ProblemError, match="has several sinks") as caught:
-        await client.task("found")
+        await client.get_task("found")
     assert caught.value.problem.errors[0].allowed == ["found.lake", "found.shop"]
     with pytest.raises(ProblemError, match="there is no task"):
-        await client.task("found", tenant="other")
+        await client.get_task("found", tenant="other")
 
 
 async def test_all_are_created_or_none(client: Client) -> None:
-    await client.submit_sinks(spec("whole", "shop"))
+    await client.submit_with_sinks(spec("whole", "shop"))
     with pytest.raises(ProblemError, match="another spec"):
-        await client.submit_sinks(spec("whole", "lake", "shop", priority=7))
+        await client.submit_with_sinks(spec("whole", "lake", "shop", priority=7))
     assert await names(client, "whole") == ["whole.shop"]
-    await client.submit_sinks(spec("whole", "lake", "shop"))
+    await client.submit_with_sinks(spec("whole", "lake", "shop"))
     assert await names(client, "whole") == ["whole.lake", "whole.shop"], "a sink can be added"
 
 
 async def test_one_key_is_for_one_request(client: Client) -> None:
-    await client.submit_sinks(spec("keyed", "lake", "shop"), key="keyed")
+    await client.submit_with_sinks(spec("keyed", "lake", "shop"), key="keyed")
     with pytest.raises(ProblemError, match="another spec"):
-        await client.submit_sinks(spec("keyed", "lake", "shop", priority=7), key="keyed")
-    await client.delete("keyed.lake")
+        await client.submit_with_sinks(spec("keyed", "lake", "shop", priority=7), key="keyed")
+    await client.delete_task("keyed.lake")
     with pytest.raises(ProblemError, match="since been deleted"):
-        await client.submit_sinks(spec("keyed", "lake", "shop"), key="keyed")
-    await client.submit_sinks(spec("keyed", "lake", "shop"), key="other")
+        await client.submit_with_sinks(spec("keyed", "lake", "shop"), key="keyed")
+    await client.submit_with_sinks(spec("keyed", "lake", "shop"), key="other")
     assert await names(client, "keyed") == ["keyed.lake", "keyed.shop"]
 
 
 async def test_a_name_is_one_task_or_that_of_several_sinks(client: Client) -> None:
     """Otherwise both would go on after a file is changed from one to the other, and store the rows twice."""
     one = {"name": "taken", "source": SOURCE, "sink": SINK, **LATER}
-    await client.submit(one)
+    await client.submit_task(one)
     with pytest.raises(ProblemError, match="task taken exists, with one sink"):
-        await client.submit_sinks(spec("taken", "lake"))
-    await client.delete("taken")
-    await client.submit_sinks(spec("taken", "lake"))
+        await client.submit_with_sinks(spec("taken", "lake"))
+    await client.delete_task("taken")
+    await client.submit_with_sinks(spec("taken", "lake"))
     with pytest.raises(ProblemError, match="task taken exists, with several sinks"):
-        await client.submit(one)
-    await client.submit({**one, "tenant": "other"})
-    await client.delete("taken.lake")
-    await client.submit(one)
+        await client.submit_task(one)
+    await client.submit_task({**one, "tenant": "other"})
+    await client.delete_task("taken.lake")
+    await client.submit_task(one)
 
 
 async def test_a_line_of_a_batch_is_one_task(client: Client) -> None:

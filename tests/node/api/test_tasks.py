@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from aiohttp import ClientSession
 
-from collect_node.client.client import Client, ProblemError
+from collect_node import Client, ProblemError
 from collect_node.schema.tasks import Problem, Task, VerifyLine
 from node.services.tasks.bulk_routes import TOGETHER
 from node.services.tasks.router import TaskRouter
@@ -33,7 +33,7 @@ async def test_created_then_found(node: RunningNode, client: Client, http: Clien
         assert response.headers["Location"] == f"/v1/tasks/{body['id']}"
         assert response.headers["X-Collect-Durability"] == "1"
         assert response.headers["X-Collect-Node"] == node.app.me
-    spec = (await client.task(body["id"])).spec
+    spec = (await client.get_task(body["id"])).spec
     assert (spec["source"], spec["sink"]) == (GOOD["source"], [GOOD["sink"]])
 
 
@@ -55,11 +55,11 @@ async def test_a_task_file_as_it_is(http: ClientSession) -> None:
 
 
 async def test_the_same_key_is_the_same_task(client: Client, http: ClientSession) -> None:
-    first = await client.submit(GOOD, key="k")
+    first = await client.submit_task(GOOD, key="k")
     async with http.post("/v1/tasks", json=GOOD, headers={"Idempotency-Key": "k"}) as response:
         assert response.status == 200
         assert (await response.json())["id"] == first.id
-    assert (await client.submit(GOOD)).id != first.id
+    assert (await client.submit_task(GOOD)).id != first.id
 
 
 async def test_the_key_of_an_answer_repeats_the_request(http: ClientSession) -> None:
@@ -80,11 +80,11 @@ async def test_the_key_of_an_answer_repeats_the_request(http: ClientSession) -> 
 
 async def test_a_named_task_is_found_by_name_and_keeps_its_spec(client: Client) -> None:
     named = {**GOOD, "name": "mine", "tenant": "found"}
-    made = await client.submit(named)
-    assert (await client.submit(named)).id == made.id
-    assert (await client.task("mine", tenant="found")).id == made.id
+    made = await client.submit_task(named)
+    assert (await client.submit_task(named)).id == made.id
+    assert (await client.get_task("mine", tenant="found")).id == made.id
     with pytest.raises(ProblemError) as caught:
-        await client.submit({**named, "priority": 9})
+        await client.submit_task({**named, "priority": 9})
     assert caught.value.problem.status == 409
 
 
@@ -111,11 +111,11 @@ async def test_durability_that_cannot_be_had(http: ClientSession, spec: dict[str
 
 async def test_control_of_many(client: Client, http: ClientSession) -> None:
     await client.submit_batch(lines(*({**LATER, "tenant": f"many{number % 2}"} for number in range(10))))
-    assert await client.control_many("pause", tenant="many0") == 5
-    assert await client.control_many("cancel", tenant="many0", state=["paused"]) == 5
+    assert await client.control_tasks("pause", tenant="many0") == 5
+    assert await client.control_tasks("cancel", tenant="many0", state=["paused"]) == 5
     assert await client.control_tenant("many1", "pause") == 5
-    assert await client.control_many("resume", all=True) >= 5
-    assert {task.state async for task in client.all_tasks(tenant="many1")} == {"scheduled"}
+    assert await client.control_tasks("resume", all=True) >= 5
+    assert {task.state async for task in client.iter_tasks(tenant="many1")} == {"scheduled"}
     async with http.post("/v1/tasks:cancel", json={}) as response:
         assert response.status == 400
         assert "all=true" in (await response.json(content_type=None))["detail"]
@@ -136,7 +136,7 @@ async def test_a_batch_answers_each_line(client: Client) -> None:
         (5, ""),
     ]
     assert answer.durability == 1
-    assert (await client.task("mine", tenant="lines")).id == answer.ids[3]
+    assert (await client.get_task("mine", tenant="lines")).id == answer.ids[3]
 
 
 async def test_a_batch_sent_again_is_the_same_tasks(client: Client) -> None:
@@ -144,13 +144,13 @@ async def test_a_batch_sent_again_is_the_same_tasks(client: Client) -> None:
     first = await client.submit_batch(body, key="k")
     again = await client.submit_batch(body + b"\n", key="k")
     assert first.accepted == len(set(first.ids)) == 600
-    assert {task.id async for task in client.all_tasks(tenant="again")} == set(first.ids)
+    assert {task.id async for task in client.iter_tasks(tenant="again")} == set(first.ids)
     assert again == first
 
 
 async def test_a_refused_name_keeps_back_no_other_line(client: Client) -> None:
     named = {**GOOD, "name": "kept"}
-    await client.submit(named)
+    await client.submit_task(named)
     answer = await client.submit_batch(lines({**named, "priority": 1}, GOOD))
     assert [task is not None for task in answer.ids] == [False, True]
     assert answer.rejected[0].problem.status == 409
@@ -197,14 +197,14 @@ async def test_batches_that_are_refused(
 
 async def test_pages(client: Client, http: ClientSession) -> None:
     await client.submit_batch(lines(*({**GOOD, "tenant": f"page{number % 2}"} for number in range(25))))
-    page = await client.tasks(tenant="page0", limit=10)
+    page = await client.list_tasks(tenant="page0", limit=10)
     assert len(page.items) == 10
-    rest = await client.tasks(tenant="page0", limit=10, cursor=page.next)
+    rest = await client.list_tasks(tenant="page0", limit=10, cursor=page.next)
     assert len(rest.items) == 3
     assert rest.next is None
-    tenants = [task.tenant async for task in client.all_tasks()]
+    tenants = [task.tenant async for task in client.iter_tasks()]
     assert (tenants.count("page0"), tenants.count("page1")) == (13, 12)
-    assert not (await client.tasks(tenant="page0", state=["failed", "paused"])).items
+    assert not (await client.list_tasks(tenant="page0", state=["failed", "paused"])).items
     lines_only = {"Accept": "application/x-ndjson"}
     async with http.get("/v1/tasks?tenant=page0&limit=10", headers=lines_only) as response:
         assert len((await response.read()).splitlines()) == 10
@@ -214,26 +214,28 @@ async def test_pages(client: Client, http: ClientSession) -> None:
 async def test_sorted_pages(client: Client) -> None:
     """Each node sorts its part, and the parts are merged."""
     for number, priority in enumerate((3, 9, 1, 9, 5)):
-        await client.submit({**LATER, "tenant": "order", "name": f"n{number}", "priority": priority})
-    await over(client, (await client.submit({**GOOD, "tenant": "order", "name": "n5", "priority": 0})).id)
+        await client.submit_task({**LATER, "tenant": "order", "name": f"n{number}", "priority": priority})
+    await over(
+        client, (await client.submit_task({**GOOD, "tenant": "order", "name": "n5", "priority": 0})).id
+    )
     pages, cursor = [], None
     for _ in range(3):
-        page = await client.tasks(tenant="order", sort="-priority", limit=2, cursor=cursor)
+        page = await client.list_tasks(tenant="order", sort="-priority", limit=2, cursor=cursor)
         pages.append([task.priority for task in page.items])
         cursor = page.next
     assert (pages, cursor) == ([[9, 9], [5, 3], [1, 0]], None)
-    names = [task.name for task in (await client.tasks(tenant="order", sort="name")).items]
+    names = [task.name for task in (await client.list_tasks(tenant="order", sort="name")).items]
     assert names == [f"n{number}" for number in range(6)]
     for sort in ("next", "-next"):
-        last = (await client.tasks(tenant="order", sort=sort)).items[-1]
+        last = (await client.list_tasks(tenant="order", sort=sort)).items[-1]
         assert last.name == "n5", "it has no next run"
 
 
 async def test_too_many_tasks_to_sort(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     await client.submit_batch(lines(*({**LATER, "tenant": "crowd"} for _ in range(12))))
-    assert not (await client.tasks(tenant="crowd", sort="name")).unsorted
+    assert not (await client.list_tasks(tenant="crowd", sort="name")).unsorted
     monkeypatch.setattr("node.services.tasks.read.MOST_SORTED", 10)
-    page = await client.tasks(tenant="crowd", sort="name")
+    page = await client.list_tasks(tenant="crowd", sort="name")
     assert (len(page.items), page.unsorted) == (10, True)
 
 
@@ -242,11 +244,11 @@ async def test_failures_are_grouped_by_cause(node: RunningNode, client: Client, 
     for file in files:
         file.write_text("id\n1\n")
         source = {"plugin": "csv", "path": file.name}
-        task = await client.submit({**LATER, "tenant": "broken", "name": file.stem, "source": source})
+        task = await client.submit_task({**LATER, "tenant": "broken", "name": file.stem, "source": source})
         file.unlink()
-        await client.control(task.id, "run")
+        await client.control_task(task.id, "run")
     async with asyncio.timeout(20):
-        while len((await client.tasks(tenant="broken", last_run="failed")).items) < 2:
+        while len((await client.list_tasks(tenant="broken", last_run="failed")).items) < 2:
             await asyncio.sleep(0.05)
     async with http.get("/v1/failures") as response:
         (group,) = (await response.json())["groups"]
@@ -276,28 +278,28 @@ async def test_a_wrong_filter_matches_nothing_but_says_so(
 async def test_shards_come_in_pages(
     client: Client, http: ClientSession, partial: Task, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    whole = await client.shards(partial.id)
+    whole = await client.list_shards(partial.id)
     async with http.get(f"/v1/tasks/{partial.id}/shards?limit=3") as first:
         following = first.links["next"]["url"]
     async with http.get(following) as last:
         assert [shard["id"] for shard in await last.json()] == [whole[3].id]
         assert not last.links
     monkeypatch.setattr("node.services.tasks.routes.MAX_LIMIT", 2)
-    monkeypatch.setattr("collect_node.client.client.SHARDS_A_PAGE", 2)
-    assert await client.shards(partial.id) == whole
+    monkeypatch.setattr("collect_node.client.client.SHARDS_PER_PAGE", 2)
+    assert await client.list_shards(partial.id) == whole
 
 
 async def test_a_closer_look(client: Client, http: ClientSession, partial: Task) -> None:
     task = partial.id
-    (run,) = await client.runs(task)
+    (run,) = await client.list_runs(task)
     assert (run.state, run.records.written, run.records.dead) == ("partial", 3, 1100)
-    assert {shard.run for shard in await client.shards(task, run=run.id)} == {run.id}
+    assert {shard.run for shard in await client.list_shards(task, run=run.id)} == {run.id}
     async with http.get(f"/v1/tasks/{task}/shards?run=none") as response:
         assert response.status == 404
         assert "has no run 'none'" in await response.text()
-    assert {error.code for error in await client.errors(task)} == {"malformed"}
-    assert (await client.why(task)).reasons[0] == "it has ended: partial"
-    page = await client.dead_letters(task, limit=2)
+    assert {error.code for error in await client.list_errors(task)} == {"malformed"}
+    assert (await client.explain_task(task)).reasons[0] == "it has ended: partial"
+    page = await client.list_dead_letters(task, limit=2)
     assert [letter.record for letter in page.items] == ["broken", "broken"]
     async with http.get(
         f"/v1/tasks/{task}/dead-letters", headers={"Accept": "application/x-ndjson"}
@@ -314,49 +316,49 @@ async def test_a_closer_look(client: Client, http: ClientSession, partial: Task)
 async def test_what_is_missing_of_a_range(client: Client) -> None:
     spec = {**LATER, "mode": "range", "range": {"field": "n", "from": 0, "to": 9}}
     spec["source"] = {"plugin": "jsonl", "path": "partial.jsonl"}
-    coverage = await client.coverage((await client.submit(spec)).id)
+    coverage = await client.get_coverage((await client.submit_task(spec)).id)
     assert (coverage.wanted, coverage.covered, coverage.gaps) == ([0, 9], [], [[0, 9]])
 
 
 async def test_export(client: Client, partial: Task, tmp_path: Path) -> None:
-    await client.export(partial.id, tmp_path / "rows")
+    await client.export_records(partial.id, tmp_path / "rows")
     assert (tmp_path / "rows").read_bytes() == b'{"n":0}\n{"n":1}\n{"n":2}\n'
     with pytest.raises(ProblemError):
-        await client.export("none", tmp_path / "none")
+        await client.export_records("none", tmp_path / "none")
 
 
 async def test_control_of_one(client: Client) -> None:
-    task = await client.submit(LATER)
-    assert (await client.control(task.id, "pause")).state == "paused"
-    assert (await client.control(task.id, "resume", if_match=1)).revision == 2
+    task = await client.submit_task(LATER)
+    assert (await client.control_task(task.id, "pause")).state == "paused"
+    assert (await client.control_task(task.id, "resume", if_match=1)).revision == 2
     with pytest.raises(ProblemError) as caught:
-        await client.control(task.id, "cancel", if_match=1)
+        await client.control_task(task.id, "cancel", if_match=1)
     assert caught.value.problem.status == 412
-    changed = await client.control(task.id, "retry", {"strategy": "fixed", "attempts": 7, "delay": "2m"})
+    changed = await client.control_task(task.id, "retry", {"strategy": "fixed", "attempts": 7, "delay": "2m"})
     assert changed.spec["retry"] == {"strategy": "fixed", "attempts": 7, "delay": 120.0}
-    assert (await client.control(task.id, "delete")).id == task.id
+    assert (await client.control_task(task.id, "delete")).id == task.id
     with pytest.raises(ProblemError, match="was deleted"):
-        await client.task(task.id)
+        await client.get_task(task.id)
 
 
 async def test_a_scheduled_task_runs_now_and_stays_scheduled(client: Client) -> None:
-    task = await client.submit(LATER)
+    task = await client.submit_task(LATER)
     assert task.state == "scheduled"
-    await client.control(task.id, "run")
+    await client.control_task(task.id, "run")
     async with asyncio.timeout(20):
-        while not (runs := await client.runs(task.id)) or runs[0].state != "succeeded":
+        while not (runs := await client.list_runs(task.id)) or runs[0].state != "succeeded":
             await asyncio.sleep(0.05)
-    assert (await client.task(task.id)).state == "scheduled"
+    assert (await client.get_task(task.id)).state == "scheduled"
 
 
 async def test_changes(client: Client) -> None:
-    task = await client.submit({**LATER, "limits": {"shards": 3, "concurrency": 2}})
-    changed = await client.patch(task.id, {"priority": 9, "limits": {"rate": "600/m", "shards": None}})
+    task = await client.submit_task({**LATER, "limits": {"shards": 3, "concurrency": 2}})
+    changed = await client.update_task(task.id, {"priority": 9, "limits": {"rate": "600/m", "shards": None}})
     assert (changed.priority, changed.spec["limits"]) == (9, {"rate": 10.0, "concurrency": 2})
-    again = await client.patch(task.id, {"limits": {"concurrency": 4}})
+    again = await client.update_task(task.id, {"limits": {"concurrency": 4}})
     assert again.spec["limits"] == {"rate": 10.0, "concurrency": 4}, "an earlier change stays"
-    assert (await client.patch(task.id, {"retry": {"attempts": 7}})).spec["retry"] == {"attempts": 7}
-    replaced = await client.replace(task.id, {**LATER, "priority": 1})
+    assert (await client.update_task(task.id, {"retry": {"attempts": 7}})).spec["retry"] == {"attempts": 7}
+    replaced = await client.replace_task(task.id, {**LATER, "priority": 1})
     assert replaced.spec["priority"] == 1
     wrong: list[Any] = [
         {"priority": 10},
@@ -367,10 +369,10 @@ async def test_changes(client: Client) -> None:
     ]
     for changes in wrong:
         with pytest.raises(ProblemError) as caught:
-            await client.patch(task.id, changes)
+            await client.update_task(task.id, changes)
         assert caught.value.problem.status == 422
     with pytest.raises(ProblemError):
-        await client.replace(task.id, {"sink": []})
+        await client.replace_task(task.id, {"sink": []})
 
 
 async def test_verify_streams_findings_and_ends_with_the_summary(
@@ -379,7 +381,7 @@ async def test_verify_streams_findings_and_ends_with_the_summary(
     monkeypatch.setattr("node.services.verify.verifier.PAUSE", 0.01)
     (node.root / "partial" / "_manifest.json").unlink()
     for repair in (False, True):
-        lines = [line async for line in client.verify(repair=repair, deep=True)]
+        lines = [line async for line in client.verify_data(repair=repair, deep=True)]
         (finding,) = (line.finding for line in lines if line.finding is not None)
         assert (finding.task, finding.what, finding.repaired) == (partial.id, "is missing", repair)
         assert [line.stage for line in lines][-1:] == ["end"]
@@ -388,6 +390,6 @@ async def test_verify_streams_findings_and_ends_with_the_summary(
 
 
 async def test_a_verification_that_is_refused_is_a_problem(client: Client) -> None:
-    lines = client.lines("POST", "/v1/verify", VerifyLine, query={"deep": "perhaps"})
+    lines = client.stream_lines("POST", "/v1/verify", VerifyLine, query={"deep": "perhaps"})
     with pytest.raises(ProblemError, match="deep: must be true or false"):
         _ = [line async for line in lines]

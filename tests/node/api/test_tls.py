@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
-from collect_node.client.client import Client, Unreachable
+from collect_node import Client, Unreachable
 from node.api.certificate import Certificate, TlsError, load_tls
 from tests.node.api.conftest import serve
 

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.backup import BackupStatus, DrillResult
 from node.app import App
 from node.backup import objects
@@ -83,7 +83,7 @@ async def test_a_node_drills_after_ten_minutes_then_weekly_and_soon_after_a_fail
             await until(looked, "the node has looked at its clock")
             return (await client.request("GET", "/v1/backup", list[BackupStatus]))[0].drill
 
-        await client.submit(SPEC)
+        await client.submit_task(SPEC)
         assert await after(599) is None
         first = await until(lambda: after(600 - clock.return_value), "the first drill")
         assert not first.problems
@@ -100,10 +100,10 @@ async def test_the_backup_heals_after_faults(tmp_path: Path, monkeypatch: pytest
     async with backed_up(tmp_path, str(folder)) as client:
 
         async def warns(text: str) -> bool:
-            return text in repr(await client.cluster())
+            return text in repr(await client.get_cluster())
 
         for name in "abc":
-            await client.submit({**SPEC, "name": name})
+            await client.submit_task({**SPEC, "name": name})
         await until(lambda: warns("s behind"), "a warning of the lag")
         assert "there is no folder" in (await drill(client)).problems[0]
         folder.mkdir()
@@ -133,7 +133,7 @@ async def test_a_bucket_takes_the_backup_and_keeps_its_objects(
     for name, value in {"ENDPOINT_URL": s3, "ACCESS_KEY_ID": "me", "SECRET_ACCESS_KEY": "secret"}.items():
         monkeypatch.setenv(f"AWS_{name}", value)
     async with backed_up(tmp_path, "s3://files/in/here") as client:
-        await client.submit({**SPEC, "name": "a"})
+        await client.submit_task({**SPEC, "name": "a"})
         assert (await drill(client)).problems == []
     store = open_store("s3://files/in/here")
     for name in store.names(""):

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from node.app import App
 from node.cli.failures import FAILED, PARTLY, USAGE
 from tests.node.backup.conftest import Terminal
@@ -203,7 +203,7 @@ async def test_a_node_applies_the_rules_by_itself_and_the_data_leaves_its_disk(
     try:
         await ready(app)
         async with Client([app.url]) as client:
-            await over(client, (await client.submit(task(tmp_path, "out"))).id)
+            await over(client, (await client.submit_task(task(tmp_path, "out"))).id)
             await until(lambda: on_disk(tmp_path / ".a"), within=60)
             changes = {"retention.default": {"dead_letters": "1ms", "records": "1d", "field": "at"}}
             await client.request(
@@ -211,8 +211,8 @@ async def test_a_node_applies_the_rules_by_itself_and_the_data_leaves_its_disk(
             )
             await until(lambda: not on_disk(tmp_path / ".a"), within=60)
             await until(lambda: "erased" in (tmp_path / "out" / "_manifest.json").read_text(), within=60)
-            assert (await client.dead_letters("out")).items == []
-            assert [line.finding async for line in client.verify(deep=True) if line.finding] == []
+            assert (await client.list_dead_letters("out")).items == []
+            assert [line.finding async for line in client.verify_data(deep=True) if line.finding] == []
     finally:
         await app.stop()
 

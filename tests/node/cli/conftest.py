@@ -12,7 +12,7 @@ __all__ = ["node"]
 PAUSES = (
     "node.cli.watch.POLL",
     "node.cli.drain.POLL",
-    "collect_node.client.connection.PAUSE",
+    "collect_node.client.connection.RETRY_DELAY",
     "node.services.verify.verifier.PAUSE",
 )
 

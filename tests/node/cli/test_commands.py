@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.cluster import DrainProgress
 from collect_node.schema.tasks import Task
 from node.cli.app import COMMANDS, GROUPS, build, run
@@ -65,7 +65,7 @@ def ended(node: RunningNode) -> None:
     async def submit() -> None:
         async with Client([node.url]) as client:
             for each in (spec("good"), dead, bad):
-                await over(client, (await client.submit(each)).id)
+                await over(client, (await client.submit_task(each)).id)
 
     node.run(submit())
 
@@ -76,7 +76,7 @@ def waiting(node: RunningNode) -> None:
 
     async def submit() -> None:
         async with Client([node.url]) as client:
-            await client.submit(spec("waiting", placement={"zone": "nowhere"}))
+            await client.submit_task(spec("waiting", placement={"zone": "nowhere"}))
 
     node.run(submit())
 
@@ -133,7 +133,7 @@ def test_a_file_is_compared_with_the_task_as_it_is_now(mesh: RunningNode, capsys
 
     async def patch() -> None:
         async with Client([mesh.url]) as client:
-            await client.patch("compared", {"limits": {"rate": "800/s"}})
+            await client.update_task("compared", {"limits": {"rate": "800/s"}})
 
     done(capsys, "submit", old)
     mesh.run(patch())
@@ -360,7 +360,7 @@ def test_what_is_missing_and_why(mesh: RunningNode, capsys: Capture) -> None:
 
     async def replace() -> None:
         async with Client([mesh.url]) as client:
-            await client.replace("days", {**january, "range": {**days, "to": "2013-03-01"}})
+            await client.replace_task("days", {**january, "range": {**days, "to": "2013-03-01"}})
 
     mesh.run(replace())
     coverage = done(capsys, "show", "days", "--coverage")[0]
@@ -420,7 +420,7 @@ def test_wait(capsys: Capture) -> None:
 def test_watch_many(mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     async def hurry() -> None:
         async with Client([mesh.url]) as client:
-            await client.patch("slow", {"limits": {"rate": 1_000_000}})
+            await client.update_task("slow", {"limits": {"rate": 1_000_000}})
 
     class Hurrying(Lines):
         def update(self, tasks: Sequence[Task], trouble: str | None) -> None:

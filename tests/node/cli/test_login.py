@@ -14,7 +14,7 @@ from aiohttp import ClientSession, CookieJar
 from cryptography.hazmat.primitives.asymmetric import rsa
 from yarl import URL
 
-from collect_node.client.tokens import login_file
+from collect_node.client.tokens import get_login_file
 from node.cli.app import run
 from node.cli.failures import FAILED, OK
 from tests.node.provider import RULES, Provider, provider_of
@@ -47,7 +47,7 @@ async def provider(mesh: RunningNode, monkeypatch: pytest.MonkeyPatch) -> AsyncI
             "node.cli.login.show", lambda url: asyncio.run_coroutine_threadsafe(visit(url), loop)
         )
         yield made
-    login_file(mesh.url).unlink(missing_ok=True)
+    get_login_file(mesh.url).unlink(missing_ok=True)
 
 
 async def collect(line: str) -> int:
@@ -59,7 +59,7 @@ async def test_later_commands_have_the_role_of_the_rule(
 ) -> None:
     assert [await collect("login --port 0") for _ in range(2)] == [OK, OK]
     assert "signed in as oidc.ada@example.com: viewer" in capsys.readouterr().out
-    assert login_file(mesh.url).stat().st_mode & 0o077 == 0
+    assert get_login_file(mesh.url).stat().st_mode & 0o077 == 0
     assert (await collect("config list"), await collect("config history")) == (OK, OK)
     assert "hush" not in capsys.readouterr().out
     assert await collect("access list") == FAILED

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.plugin.testing import check_collector
 from collect_node.schema.tasks import Task
 from node.cli.app import run
@@ -51,7 +51,7 @@ async def test_a_new_source_and_a_new_sink_work_at_once(tmp_path: Path, site: Pa
 
     async def collect(node: RunningNode) -> Task:
         async with Client([node.url]) as client:
-            return await over(client, (await client.submit(task)).id)
+            return await over(client, (await client.submit_task(task)).id)
 
     with closing(RunningNode(tmp_path, "authors")) as node:
         node.run(ready(node.app))

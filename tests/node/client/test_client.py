@@ -12,8 +12,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from collect_node import Client, ProblemError, Unreachable
 from collect_node.client import connection
-from collect_node.client.client import Client, ProblemError, Unreachable
 from gossip.member import Member
 from node.api.server import HttpServer
 from node.problems import Refused, refuse
@@ -75,13 +75,13 @@ def dead_url() -> str:
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "PAUSE", 0.01)
+    monkeypatch.setattr(connection, "RETRY_DELAY", 0.01)
 
 
 async def test_the_client_continues_with_another_node(nodes: Nodes) -> None:
     node, _ = nodes
     async with Client([dead_url(), node.url.removeprefix("http://")]) as client:
-        assert (await client.cluster()).node == "a"
+        assert (await client.get_cluster()).node == "a"
         assert client.url == node.url
         assert client.answered_by == "a"
 
@@ -101,7 +101,7 @@ async def test_a_mesh_port_is_not_taken_for_a_stopped_node() -> None:
         url = f"http://127.0.0.1:{mesh.sockets[0].getsockname()[1]}"
         async with Client([url]) as client:
             with pytest.raises(Unreachable, match="does not speak HTTP; use the node's HTTP port"):
-                await client.cluster()
+                await client.get_cluster()
 
 
 async def test_another_service_is_named_with_its_port() -> None:
@@ -109,14 +109,14 @@ async def test_another_service_is_named_with_its_port() -> None:
         url = f"http://127.0.0.1:{other.sockets[0].getsockname()[1]}"
         async with Client([url]) as client:
             with pytest.raises(ProblemError, match=f"{url} answered 404 Nothing, but is not a collect-node"):
-                await client.cluster()
+                await client.get_cluster()
 
 
 async def test_the_error_names_the_nodes_that_were_asked() -> None:
     url = dead_url()
     async with Client([url]) as client:
         with pytest.raises(Unreachable, match=url) as caught:
-            await client.cluster()
+            await client.get_cluster()
         assert caught.value.urls == [url]
 
 
@@ -131,43 +131,43 @@ async def test_the_client_continues_with_a_node_that_it_learned_of(nodes: Nodes)
     same = second.url.removeprefix("http://")
     first.desk.join(member("a"), at("b", second.url), at("c", same), at("d", "0.0.0.0:1"))
     async with Client([first.url]) as client:
-        await client.learn()
+        await client.get_cluster()
         assert client.urls == [first.url, second.url]
         await first.stop()
-        assert (await client.cluster()).node == "b"
+        assert (await client.get_cluster()).node == "b"
 
 
 async def test_a_refusal_for_now_is_tried_at_another_node_and_an_error_is_not(nodes: Nodes) -> None:
     first, second = nodes
     first.intake.refusal = refuse(503, "not-ready", "starting")
     async with Client([first.url, second.url]) as client:
-        task = parse((await client.submit(GOOD)).id)
+        task = parse((await client.submit_task(GOOD)).id)
         assert task is not None
         assert task.batch in second.desk.core.replicator.ledger(task.slot).batches
     second.intake.refusal = refuse(422, "invalid", "no")
     async with Client([second.url, first.url]) as client:
         with pytest.raises(ProblemError, match="no"):
-            await client.submit(GOOD)
+            await client.submit_task(GOOD)
 
 
 @pytest.mark.parametrize("status", [503, 507])
 async def test_a_change_waits_until_one_of_several_nodes_is_back(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, status: int
 ) -> None:
-    node, pause_after = nodes[0], connection.pause_after
+    node, compute_retry_delay = nodes[0], connection.compute_retry_delay
     node.intake.refusal = refuse(status, "not-now", "not now")
 
     def recover(rounds: int, left: float) -> float | None:
-        if rounds > connection.ROUNDS:
+        if rounds > connection.MIN_ROUNDS:
             node.intake.refusal = None
-        return pause_after(rounds, left)
+        return compute_retry_delay(rounds, left)
 
-    monkeypatch.setattr(connection, "pause_after", recover)
+    monkeypatch.setattr(connection, "compute_retry_delay", recover)
     async with Client([dead_url(), node.url]) as client:
-        assert (await client.submit(GOOD)).id
+        assert (await client.submit_task(GOOD)).id
     async with Client([dead_url(), dead_url()], timeout=0.1) as client:
         with pytest.raises(Unreachable):
-            await client.submit(GOOD)
+            await client.submit_task(GOOD)
 
 
 async def test_all_attempts_have_one_key() -> None:
@@ -187,8 +187,8 @@ async def test_all_attempts_have_one_key() -> None:
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     async with Client([f"http://127.0.0.1:{runner.addresses[0][1]}"]) as client:
         with pytest.raises(Unreachable):
-            await client.submit(GOOD)
-    assert len(seen) >= connection.ROUNDS
+            await client.submit_task(GOOD)
+    assert len(seen) >= connection.MIN_ROUNDS
     assert len(set(seen)) == 1
     await runner.cleanup()
 
@@ -197,7 +197,7 @@ async def test_a_node_that_hangs_is_given_up(nodes: Nodes) -> None:
     with socket.create_server(("127.0.0.1", 0)) as hung:  # connects, and never answers
         url = f"http://127.0.0.1:{hung.getsockname()[1]}"
         async with Client([url, nodes[0].url], timeout=0.2) as client:
-            assert (await client.cluster()).node == "a"
+            assert (await client.get_cluster()).node == "a"
 
 
 async def test_not_found_is_no_answer_while_another_node_may_have_made_the_change(nodes: Nodes) -> None:
@@ -207,19 +207,19 @@ async def test_not_found_is_no_answer_while_another_node_may_have_made_the_chang
 
     holder, stranger = nodes
     async with Client([holder.url]) as client:
-        task = (await client.submit({**GOOD, "schedule": "every 1d"})).id
+        task = (await client.submit_task({**GOOD, "schedule": "every 1d"})).id
     async with Client([dead_url(), stranger.url, holder.url]) as client:
         with pytest.raises(ProblemError, match="there is no task"):
-            await client.control(task, "cancel")
+            await client.control_task(task, "cancel")
     async with await asyncio.start_server(drop, "127.0.0.1") as server:
         silent = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         async with Client([silent, stranger.url], timeout=0.2) as client:
             with pytest.raises(Unreachable, match=r"may have been carried out.*there is no task") as raised:
-                await client.control(task, "cancel")
+                await client.control_task(task, "cancel")
             assert raised.value.urls == [silent]
         async with Client([silent, stranger.url, holder.url]) as client:
-            await client.control(task, "cancel")
-            assert (await client.task(task)).state == "cancelled"
+            await client.control_task(task, "cancel")
+            assert (await client.get_task(task)).state == "cancelled"
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE"])
@@ -236,7 +236,7 @@ async def test_a_node_that_dies_during_a_request_may_have_made_the_change(method
     async with await asyncio.start_server(die, "127.0.0.1") as dying, RawTestServer(answer) as other:
         urls = [f"127.0.0.1:{dying.sockets[0].getsockname()[1]}", str(other.make_url(""))]
         async with Client(urls) as client:
-            client._patience = 0
+            client._retry_period = 0
             with pytest.raises((Unreachable, ProblemError), match="may have been carried out"):
                 await client.request(method, "/v1/tasks/one", dict)
 
@@ -261,9 +261,9 @@ async def test_a_refusal_neither_raises_nor_ends_the_doubt(
         return web.Response(status=said.status, body=msgspec.json.encode(said))
 
     async with RawTestServer(answer) as first, Client([str(first.make_url("")), nodes[0].url]) as client:
-        client._patience = 0
+        client._retry_period = 0
         with pytest.raises(ProblemError) as raised:
-            await client.control("missing", "cancel")
+            await client.control_task("missing", "cancel")
     assert raised.value.problem.status == status
 
 
@@ -278,9 +278,9 @@ async def test_an_answer_of_another_service_is_an_error() -> None:
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     async with Client([f"http://127.0.0.1:{runner.addresses[0][1]}"]) as client:
         with pytest.raises(ProblemError, match="does not come from a collect-node"):
-            await client.cluster()
+            await client.get_cluster()
         with pytest.raises(ProblemError, match="404"):
-            await client.plugins()
+            await client.list_plugins()
     await runner.cleanup()
 
 
@@ -290,7 +290,7 @@ async def test_events_continue_through_another_node(nodes: Nodes) -> None:
     async with Client([first.url, second.url]) as client:
 
         async def follow() -> None:
-            async for event in client.events():
+            async for event in client.stream_events():
                 kinds.append(event.kind)
                 if event.kind == "after":
                     return
@@ -312,7 +312,7 @@ async def test_events_end_when_no_node_is_left(nodes: Nodes) -> None:
     async with Client([nodes[0].url]) as client:
         await nodes[0].stop()
         with pytest.raises(Unreachable):
-            await anext(aiter(client.events()))
+            await anext(aiter(client.stream_events()))
 
 
 def test_a_client_needs_a_node() -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from node.app import App
 from node.cli.node_flags import parse, run_setup
 from node.config.config import EncryptionConfig
@@ -36,12 +36,12 @@ async def _live(root: Path, **encryption: str) -> int:
     try:
         await ready(app)
         async with Client([app.url]) as client:
-            await client.submit(SPEC)
+            await client.submit_task(SPEC)
             for slot in list(app.core.replicator.ledgers):
                 app.driver.compactor.compact(slot)
             app.driver.compactor.store()
-            await client.submit(SPEC)
-            return len((await client.tasks()).items)
+            await client.submit_task(SPEC)
+            return len((await client.list_tasks()).items)
     finally:
         await app.stop()
 

@@ -7,8 +7,9 @@ from typing import Any
 
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from msgspec.json import encode
 
-from collect_node.client.client import Client, encode
+from collect_node import Client
 from collect_node.schema.alerts import AlertStatus
 from tests.scenarios.mesh import until
 

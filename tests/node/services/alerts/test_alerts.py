@@ -11,8 +11,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
+from msgspec.json import encode
 
-from collect_node.client.client import Client, ProblemError, encode
+from collect_node import Client, ProblemError
 from collect_node.plugin import PluginContext
 from collect_node.schema.alerts import Alert, AlertSetup, Silence
 from node.cli.app import run
@@ -98,7 +99,7 @@ async def test_a_failure_is_held_back_while_silenced_then_told_and_resolved(
     client: Client, inbox: Inbox
 ) -> None:
     assert await collect("alert silence --tasks 'shop-*' --for 1h") == 0
-    await over(client, (await client.submit(task("shop-a", 1, expect={"records": 5}))).id)
+    await over(client, (await client.submit_task(task("shop-a", 1, expect={"records": 5}))).id)
     assert (await firing(client, "shop-a failed")).silenced
     await rounds_pass(inbox, "silenced")
     assert inbox.bodies("shop-a") == []
@@ -133,8 +134,8 @@ async def test_the_warning_of_a_service_is_repeated_until_it_is_acknowledged(
 
 async def test_a_rule_a_fixed_bound_and_a_run_that_was_normal(client: Client, inbox: Inbox) -> None:
     await configure(client, {"rules.few": {"metric": "records", "below": 10, "tasks": "feed"}})
-    await client.submit(task("feed", 7, schedule="0 0 1 1 *", expect={"max_records": 5}))
-    await client.control("feed", "run")
+    await client.submit_task(task("feed", 7, schedule="0 0 1 1 *", expect={"max_records": 5}))
+    await client.control_task("feed", "run")
     await inbox.gets("feed: records is below 10")
     await inbox.gets("7 records, but expect.max_records is 5")
     assert await collect("alert normal feed") == 0
@@ -229,9 +230,9 @@ async def test_a_tenant_sees_and_silences_only_its_own(node: RunningNode, client
 async def test_a_renamed_column(node: RunningNode, client: Client, inbox: Inbox) -> None:
     (node.root / "prices.csv").write_text("id,net price\n" + "1,2\n" * 30)
     source, sink = {"plugin": "csv", "path": "prices.csv"}, {"plugin": "jsonl", "path": "prices"}
-    await over(client, (await client.submit({"name": "prices", "source": source, "sink": sink})).id)
+    await over(client, (await client.submit_task({"name": "prices", "source": source, "sink": sink})).id)
     (node.root / "prices.csv").write_text("id,cost\n" + "1,2\n" * 30)
-    await client.control("prices", "run")
+    await client.control_task("prices", "run")
     await inbox.gets("prices: net price is gone, cost is new")
 
 
@@ -259,7 +260,9 @@ async def test_a_wrong_setting_is_refused(client: Client, key: str, value: Any, 
 
 async def test_the_alerts_of_a_plugin_are_grouped(client: Client, inbox: Inbox) -> None:
     for days in (3, 4):
-        made = await client.submit(task(f"key-{days}", 0, source={"plugin": "grumbler", "records": days}))
+        made = await client.submit_task(
+            task(f"key-{days}", 0, source={"plugin": "grumbler", "records": days})
+        )
         assert (await over(client, made.id)).state == "succeeded"
     alert = await firing(client, "2 tasks: the key expires")
     assert (alert.rule, alert.severity, alert.examples[0].name) == ("plugin", "critical", "key-3")

@@ -6,8 +6,9 @@ from typing import Any
 
 import aiohttp
 import pytest
+from msgspec.json import encode
 
-from collect_node.client.client import Client, encode
+from collect_node import Client
 from collect_node.schema.cluster import MeshHealth
 from collect_node.schema.tasks import Task
 from tests.node.running import RunningNode, ready
@@ -45,21 +46,21 @@ async def health_becomes(nodes: tuple[RunningNode, ...], state: str, text: str =
         async with Client([node.url]) as client:
 
             async def matches(client: Client = client) -> bool:
-                health = (await client.cluster()).health
+                health = (await client.get_cluster()).health
                 return health is not None and health.state == state and text in str(health.concerns)
 
             await until(matches, f"node {node.name} says {state} {text}")
 
 
 async def run_once(client: Client, name: str) -> Task:
-    before = len(await client.runs(name))
-    await client.control(name, "run")
+    before = len(await client.list_runs(name))
+    await client.control_task(name, "run")
 
     async def ended() -> bool:
-        return sum(run.finished_at is not None for run in await client.runs(name)) > before
+        return sum(run.finished_at is not None for run in await client.list_runs(name)) > before
 
     await until(ended, f"a run of {name} has ended")
-    return await client.task(name)
+    return await client.get_task(name)
 
 
 async def read_metrics(nodes: tuple[RunningNode, ...], series: str) -> list[float]:
@@ -81,7 +82,9 @@ async def test_tasks_that_no_node_can_run(
     nodes: tuple[RunningNode, ...], client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plain = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}
-    await client.submit({**plain, "name": "gpu", "schedule": NEVER, "placement": {"labels": {"gpu": "yes"}}})
+    await client.submit_task(
+        {**plain, "name": "gpu", "schedule": NEVER, "placement": {"labels": {"gpu": "yes"}}}
+    )
     await health_becomes(
         nodes, "failing", "gpu: no node can run it: node a (and 1 more) has label gpu=(none)"
     )
@@ -91,7 +94,7 @@ async def test_tasks_that_no_node_can_run(
             command
         )
     assert await read_metrics(nodes, 'collect_health{state="failing"}') == [1, 1]
-    await client.control("gpu", "pause")
+    await client.control_task("gpu", "pause")
     await health_becomes(nodes, "good")
 
     for node in nodes:
@@ -107,13 +110,13 @@ async def test_a_scheduled_task_is_failing_until_a_run_succeeds(
 ) -> None:
     source = nodes[0].root / "feed.jsonl"
     source.write_text('{"id": 1}\n')
-    await client.submit(copy_lines("feed", schedule=NEVER, expect={"records": 2}))
+    await client.submit_task(copy_lines("feed", schedule=NEVER, expect={"records": 2}))
     assert (await run_once(client, "feed")).last_run == "failed"
     await health_becomes(nodes, "failing", "feed failed")
-    assert [task.name for task in (await client.tasks(state=["failed"])).items] == ["feed"]
+    assert [task.name for task in (await client.list_tasks(state=["failed"])).items] == ["feed"]
 
     async def counted() -> bool:
-        return (await client.cluster()).tasks.get("failed") == 1
+        return (await client.get_cluster()).tasks.get("failed") == 1
 
     await until(counted, "the task counts as failed")
     assert sum(await read_metrics(nodes, 'collect_tasks{state="failed"')) == 1
@@ -121,11 +124,11 @@ async def test_a_scheduled_task_is_failing_until_a_run_succeeds(
     assert "failing" in capsys.readouterr().out
     for action in ("cancel", "delete"):
         assert await collect(f"{action} --state failed --yes") == 0
-    assert (await client.task("feed")).state == "scheduled"
+    assert (await client.get_task("feed")).state == "scheduled"
 
     source.write_text('{"id": 1}\n{"id": 2}\n')
     await run_once(client, "feed")
-    assert (await client.tasks(state=["failed"])).items == []
+    assert (await client.list_tasks(state=["failed"])).items == []
 
 
 @pytest.mark.parametrize("remedy", ["replay", "discard"])
@@ -134,24 +137,26 @@ async def test_dead_letters_outlast_later_runs(
 ) -> None:
     source = nodes[0].root / f"{remedy}.jsonl"
     source.write_text('{"id": 1}\nbroken\nbroken too\n')
-    await client.submit(copy_lines(remedy, mode="incremental", schedule=NEVER))
+    await client.submit_task(copy_lines(remedy, mode="incremental", schedule=NEVER))
     await run_once(client, remedy)
     with source.open("a") as file:
         file.write('{"id": 4}\n')
     task = await run_once(client, remedy)
     assert (task.last_run, task.dead_letters) == ("succeeded", 2)
-    await client.control(remedy, "pause")
-    letters = [{"id": letter.id, "record": {"id": 0}} for letter in (await client.dead_letters(remedy)).items]
+    await client.control_task(remedy, "pause")
+    letters = [
+        {"id": letter.id, "record": {"id": 0}} for letter in (await client.list_dead_letters(remedy)).items
+    ]
     await health_becomes(nodes, "impaired", f"{remedy}: 2 dead letters")
-    await client.control(remedy, "resume")
+    await client.control_task(remedy, "resume")
 
-    await client.control(remedy, "retry", {"letters": letters[:1]})
+    await client.control_task(remedy, "retry", {"letters": letters[:1]})
     await health_becomes(nodes, "impaired", f"{remedy}: 1 dead letter'")
     if remedy == "replay":
-        await client.control(remedy, "retry", {"letters": letters[1:]})
+        await client.control_task(remedy, "retry", {"letters": letters[1:]})
     else:
         assert await collect("errors discard --discard --yes") == 0
-        assert (await client.dead_letters(remedy)).items == []
+        assert (await client.list_dead_letters(remedy)).items == []
 
 
 async def test_a_tenant_learns_only_of_its_own_tasks(nodes: tuple[RunningNode, ...], client: Client) -> None:
@@ -164,14 +169,14 @@ async def test_a_tenant_learns_only_of_its_own_tasks(nodes: tuple[RunningNode, .
         "sink": {"plugin": "discard"},
         "expect": {"records": 2},
     }
-    task = await client.submit({**failing, "name": "secret-plan", "tenant": "north"})
+    task = await client.submit_task({**failing, "name": "secret-plan", "tenant": "north"})
     await health_becomes(nodes, "failing", "tenant north: task secret-plan failed")
     async with (
         Client([nodes[0].url], tokens["north"]) as north,
         Client([nodes[0].url], tokens["south"]) as south,
     ):
-        own, other = await north.cluster(), await south.cluster()
+        own, other = await north.get_cluster(), await south.get_cluster()
     assert own.health is not None
     assert (own.health.state, own.health.concerns[0].what[:23]) == ("failing", "task secret-plan failed")
     assert (other.health, other.warnings) == (MeshHealth(state="good", summary="all nodes work"), [])
-    await client.delete(task.id)
+    await client.delete_task(task.id)

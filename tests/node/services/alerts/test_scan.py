@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from tests.node.running import RunningNode, over, ready
 from tests.node.services.alerts.inbox import configure, firing
 from tests.scenarios.mesh import until
@@ -23,7 +23,7 @@ async def test_a_failed_task_is_found_in_the_archive(tmp_path: Path) -> None:
         node.run(ready(node.app))
         async with Client([node.url]) as client:
             await configure(client, {"wait": "1h"})
-            await over(client, (await client.submit(FAILING)).id)
+            await over(client, (await client.submit_task(FAILING)).id)
         await until(archived, "the task is archived")
     with closing(RunningNode(tmp_path)) as node:
         async with Client([node.url]) as client:
@@ -49,9 +49,9 @@ async def test_dead_letters_of_an_old_archived_task_are_found(
         node.run(ready(node.app))
         async with Client([node.url]) as client:
             await configure(client, {"wait": "1h"})
-            task = await client.submit({"mode": "incremental", "source": source, "sink": sink})
+            task = await client.submit_task({"mode": "incremental", "source": source, "sink": sink})
             await over(client, task.id)
-            await client.control(task.id, "run")
+            await client.control_task(task.id, "run")
         await until(archived_as_succeeded, "the task is archived")
     with closing(RunningNode(tmp_path)) as node:
         async with Client([node.url]) as client:
@@ -60,6 +60,6 @@ async def test_dead_letters_of_an_old_archived_task_are_found(
             assert (await client.discard_dead_letters(task.id)).dead_letters == 0
 
             async def healthy() -> bool:
-                return not (await client.cluster()).warnings
+                return not (await client.get_cluster()).warnings
 
             await until(healthy, "the alert is resolved")

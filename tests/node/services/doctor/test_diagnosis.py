@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.cluster import Diagnosis
 from node.execution.roots import MARKER
 from node.services.doctor.diagnosis import Examination, diagnose
@@ -74,7 +74,9 @@ async def test_a_lost_root_is_explained_and_comes_back_with_its_id(
     source, sink = {"plugin": "csv", "path": "in.csv"}, {"plugin": "jsonl", "path": "out"}
     with closing(RunningNode(tmp_path, settings=shared)) as node:
         async with Client([node.url]) as client:
-            await client.submit({"name": "copy", "schedule": "0 0 1 1 *", "source": source, "sink": sink})
+            await client.submit_task(
+                {"name": "copy", "schedule": "0 0 1 1 *", "source": source, "sink": sink}
+            )
     root_id = marker.read_text()
     marker.unlink()
     marker.symlink_to(tmp_path)  # unreadable, even for root
@@ -84,7 +86,7 @@ async def test_a_lost_root_is_explained_and_comes_back_with_its_id(
         async with Client([node.url]) as client:
 
             async def reason_is(text: str | None) -> bool:
-                return (await client.task("copy")).reason == text
+                return (await client.get_task("copy")).reason == text
 
             blocked = f"no node can run it: node first has no root default ({cause})"
             await until(lambda: reason_is(blocked), "the task names the cause")

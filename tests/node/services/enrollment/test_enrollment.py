@@ -25,5 +25,5 @@ async def test_clients_do_not_repeat_a_rotation_that_the_disk_refuses() -> None:
     admission = Admission(NodeId("a"), membership, Roster(), KeyRing(new_cluster_key()))
     with pytest.raises(Refused, match=r"is in effect, but .*: No space left") as caught:
         await admission.rotate()
-    assert caught.value.problem.status not in connection.NEXT_NODE
+    assert caught.value.problem.status not in connection.FAILOVER_STATUSES
     assert caught.value.problem.state_changed

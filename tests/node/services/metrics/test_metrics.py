@@ -14,7 +14,7 @@ from prometheus_client import Metric as Family
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as open_metrics
 from prometheus_client.parser import text_string_to_metric_families as text_format
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.tasks import Task
 from node.core.scheduling.run_counters import RunCounters
 from node.service import Metric, Service
@@ -66,7 +66,7 @@ def of_tenant(found: Series, tenant: str) -> dict[str, float]:
 
 async def run(node: RunningNode, **task: Any) -> Task:
     async with Client([node.url]) as client:
-        return await over(client, (await client.submit(task)).id)
+        return await over(client, (await client.submit_task(task)).id)
 
 
 async def test_the_counters_say_what_the_tasks_did(node: RunningNode, http: ClientSession) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 import yaml
 
-from collect_node.client.client import Client
+from collect_node import Client
 from node.execution.cache import TenantCache
 from node.services.metrics.exposition import MOST
 from tests.docs.blocks import DOCS, blocks
@@ -74,9 +74,11 @@ async def fill(node: RunningNode) -> str:
     await cache.get("page", ["home"])
     async with Client([node.url]) as client:
         await create(client, "full", tasks=1)
-        await client.control((await client.submit({**YEARLY, "name": "yearly", "tenant": "full"})).id, "run")
+        await client.control_task(
+            (await client.submit_task({**YEARLY, "name": "yearly", "tenant": "full"})).id, "run"
+        )
         for number in range(MOST + 2):
-            task = await client.submit({**SMALL, "tenant": f"tenant-{number}"})
+            task = await client.submit_task({**SMALL, "tenant": f"tenant-{number}"})
         await over(client, task.id)
         return (await client.create_access_token("prometheus", role="viewer")).token
 

@@ -15,7 +15,7 @@ from pamqp.commands import Basic
 from pymongo import MongoClient
 from yarl import URL
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.plugin import Permanent
 from collect_node.schema.tasks import Finding
 from node.app import App
@@ -123,13 +123,15 @@ async def until(condition: Callable[[], object]) -> None:
 
 async def warned(client: Client, *, wanted: bool = True) -> None:
     async with asyncio.timeout(120):
-        while any("[stores." in text for text in (await client.cluster()).warnings) != wanted:
+        while any("[stores." in text for text in (await client.get_cluster()).warnings) != wanted:
             await asyncio.sleep(0.2)
 
 
 async def findings(client: Client, *, repair: bool = False) -> list[Finding]:
     return [
-        line.finding async for line in client.verify(repair=repair) if line.finding and line.stage == "stores"
+        line.finding
+        async for line in client.verify_data(repair=repair)
+        if line.finding and line.stage == "stores"
     ]
 
 
@@ -144,12 +146,12 @@ async def test_a_mirror_catches_up_and_is_verified(
     server = request.getfixturevalue("mariadb" if store == "mysql" else store)
     base = Documents(server) if store == "mongodb" else Base(server)
     async with Relay(base.url) as relay, node(tmp_path, "a", None, **{store: relay.url}) as (_, client):
-        first = (await client.submit({**SMALL, "name": "first"})).id
+        first = (await client.submit_task({**SMALL, "name": "first"})).id
         await until(lambda: states(base, RUNS) == {first: "succeeded"})
 
         relay.cut()
-        second = (await over(client, (await client.submit(SMALL)).id)).id
-        await client.delete(first)
+        second = (await over(client, (await client.submit_task(SMALL)).id)).id
+        await client.delete_task(first)
         await warned(client)
         assert [one.kind for one in await findings(client)] == ["unchecked"]
         relay.open = True
@@ -163,8 +165,8 @@ async def test_a_mirror_catches_up_and_is_verified(
         assert found[0].what.endswith("in collect_runs has records_written 8, not 7")
 
         change(base, TASKS, "version", 1 << 60)  # as if a later steward had written them
-        await client.delete(second)
-        third = (await client.submit(SMALL)).id
+        await client.delete_task(second)
+        third = (await client.submit_task(SMALL)).id
         await until(lambda: states(base).get(third) == "succeeded")
         assert states(base)[second] == "succeeded"
 
@@ -177,7 +179,7 @@ async def test_the_next_steward_writes_what_a_node_left_out(postgresql: str, tmp
     base = Base(postgresql)
     async with node(tmp_path, "a", postgresql=base.url) as (first, client):
         async with node(tmp_path, "b", first):
-            ids = [(await client.submit(SMALL)).id for _ in range(20)]
+            ids = [(await client.submit_task(SMALL)).id for _ in range(20)]
             for one in ids:
                 await over(client, one)
             assert any("has no [stores.postgresql]" in one.what for one in await findings(client))
@@ -190,7 +192,7 @@ async def test_documents_have_the_details(mongodb: str, tmp_path: Path) -> None:
     sink = {"plugin": "sql", "path": "out.db", "table": "t"}
     task = {"name": "odd", "source": {"plugin": "jsonl", "path": "in.jsonl"}, "sink": sink}
     async with node(tmp_path, "a", mongodb=base.url) as (_, client):
-        made = await client.submit(task)
+        made = await client.submit_task(task)
         await until(lambda: states(base, RUNS) == {made.id: "partial"} and base.table(LETTERS))
         (stored,), (run,), (letter,) = map(base.table, (TASKS, RUNS, LETTERS))
         assert (stored["spec"], stored["errors"][0]["code"]) == (made.spec, "value")
@@ -198,7 +200,7 @@ async def test_documents_have_the_details(mongodb: str, tmp_path: Path) -> None:
         assert letter["record"] == {"big": "18446744073709551615", "odd": '{"$ref":1,"\\u0000":2}'}
 
         file.write_text('{"id": 1}\n')
-        await client.submit(task)
+        await client.submit_task(task)
         await until(lambda: not base.table(LETTERS))
 
 
@@ -223,13 +225,13 @@ async def test_tasks_from_a_queue_and_events_outlast_an_outage(rabbitmq: str, tm
 
             relay.cut()
             await warned(client)
-            await over(client, (await client.submit(SMALL)).id)
+            await over(client, (await client.submit_task(SMALL)).id)
             await put(json.dumps(SMALL).encode(), message_id="1")
             await put(json.dumps({**SMALL, "priority": 77}).encode(), message_id="2")
             await put(b'source.plugin = "bench"\nsink.plugin = "discard"', content_type="application/toml")
             relay.open = True
             await until(lambda: len(succeeded()) >= 3)
-            assert len((await client.tasks()).items) == 3
+            assert len((await client.list_tasks()).items) == 3
 
             refused = asyncio.Queue[Any]()
             await channel.basic_consume("collect.refused", refused.put, no_ack=True)

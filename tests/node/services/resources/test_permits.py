@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from msgspec.json import encode
 
-from collect_node.client.client import Client, encode
+from collect_node import Client
 from collect_node.schema.cluster import ResourceUse
 from node.execution.plugin_context import Unlimited
 from node.execution.shared_rate import SharedRate
@@ -149,7 +150,9 @@ async def test_tasks_wait_until_the_limit_is_raised(
     async def submit(path: str, **limits: Any) -> str:
         url = str(target.make_url(path))
         source = {"plugin": plugin, **({"urls": [url]} if plugin == "crawl" else {"url": url})}
-        return (await client.submit({"source": source, "sink": {"plugin": "discard"}, "limits": limits})).id
+        return (
+            await client.submit_task({"source": source, "sink": {"plugin": "discard"}, "limits": limits})
+        ).id
 
     await ready(node.app)
     async with RawTestServer(answer) as target, Client([node.url]) as client:
@@ -186,7 +189,7 @@ async def test_the_limit_falls_when_a_real_target_answers_503(
         source = {"plugin": "http", "url": str(target.make_url("/")), "params": {"page": "{page}"}}
         task = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": "ill"}}
         for _ in range(8):
-            await client.submit({**task, "retry": {"delay": 0.05}})
+            await client.submit_task({**task, "retry": {"delay": 0.05}})
         await mesh.until(lambda: limit_is(3), "the limit has grown", 60)
         status = 503
         await mesh.until(lambda: limit_is(1), "the limit has fallen", 60)

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from msgspec.json import encode
 
-from collect_node.client.client import Client, ProblemError, encode
+from collect_node import Client, ProblemError
 from node.execution.plugin_context import Unlimited
 from node.execution.shared_rate import SharedRate
 from node.problems import Refused
@@ -53,16 +54,16 @@ async def test_tasks_wait_for_each_other_until_the_rate_is_raised(tmp_path: Path
             source = {"plugin": "http", "url": str(target.make_url("/"))}
             task = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": "shop"}}
             with pytest.raises(ProblemError, match=r"collect config set rates\.shop"):
-                await client.submit(task)
+                await client.submit_task(task)
             if setting:
                 await client.request("PUT", "/v1/config/rates.shop", dict, body=encode({"value": "1/h"}))
             else:
                 task["limits"] = {"rate_key": "shop", "rate": "1/h"}
             with pytest.raises(ProblemError, match="does not count its requests"):
-                await client.submit({**task, "source": {"plugin": "bench"}})
-            tasks = [await client.submit(task) for _ in range(3)]
+                await client.submit_task({**task, "source": {"plugin": "bench"}})
+            tasks = [await client.submit_task(task) for _ in range(3)]
             await until(lambda: bool(requests), "the first turn is used")
-            await over(client, (await client.submit({**task, "limits": {}})).id)
+            await over(client, (await client.submit_task({**task, "limits": {}})).id)
             assert len(requests) == 2
             await client.request("PUT", "/v1/config/rates.shop", dict, body=encode({"value": "5/s"}))
             assert {(await over(client, each.id)).state for each in tasks} == {"succeeded"}

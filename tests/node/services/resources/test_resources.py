@@ -6,8 +6,9 @@ from contextlib import closing
 from typing import Any
 
 import pytest
+from msgspec.json import encode
 
-from collect_node.client.client import Client, ProblemError, encode
+from collect_node import Client, ProblemError
 from collect_node.plugin import Permanent, Retryable
 from collect_node.schema.cluster import Allocation, ResourceUse
 from node.cli.app import run
@@ -123,8 +124,8 @@ async def test_a_task_above_its_memory_fails_alone(client: Client, monkeypatch: 
     await configure(client, "memory.task.large", "1MiB")
     endless = {**SMALL, "source": {"plugin": "bench", "records": 1000}, "limits": {"rate": 1}}
     task = await over(
-        client, (await client.submit({**endless, "name": "large", "retry": {"attempts": 1}})).id
+        client, (await client.submit_task({**endless, "name": "large", "retry": {"attempts": 1}})).id
     )
     assert task.state == "failed"
     assert b"memory.task.large = 1 MiB" in encode(task)
-    assert (await over(client, (await client.submit(SMALL)).id)).state == "succeeded"
+    assert (await over(client, (await client.submit_task(SMALL)).id)).state == "succeeded"

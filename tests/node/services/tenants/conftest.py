@@ -5,8 +5,9 @@ from contextlib import closing
 from typing import Any
 
 import pytest
+from msgspec.json import encode
 
-from collect_node.client.client import Client, encode
+from collect_node import Client
 from collect_node.schema.access import Tenant
 from tests.node.running import RunningNode, ready
 

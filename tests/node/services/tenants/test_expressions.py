@@ -9,8 +9,9 @@ from encodings import punycode
 from typing import Any
 
 import pytest
+from msgspec.json import encode
 
-from collect_node.client.client import Client, ProblemError, encode
+from collect_node import Client, ProblemError
 from node.cli.app import run
 from plugins.registry import Registry
 from tests.node.running import RunningNode, over
@@ -53,10 +54,12 @@ async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
         await command("apply", str(node.root / "greedy.json"), "--yes")
 
     async def paused() -> bool:
-        return (await owner.task(name)).state == "paused"
+        return (await owner.get_task(name)).state == "paused"
 
     async def collected() -> bool:
-        return any(run.state == "succeeded" and run.records.written == 1 for run in await owner.runs(name))
+        return any(
+            run.state == "succeeded" and run.records.written == 1 for run in await owner.list_runs(name)
+        )
 
     monkeypatch.setattr("node.execution.watchdog.HANG_CPU", 2.0)
     monkeypatch.setenv("COLLECT_URL", node.url)
@@ -72,7 +75,7 @@ async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
     assert await paused()
     await command("resume", name)
     await until(collected, "the corrected task has run", 120)
-    assert ((await owner.task(name)).next_run_at is not None) == ("schedule" in more)
+    assert ((await owner.get_task(name)).next_run_at is not None) == ("schedule" in more)
     if "schedule" in more:
         await command("cancel", name)
 
@@ -93,7 +96,7 @@ async def test_text_that_is_expensive_to_compile_is_refused(
     owner: Client, source: dict[str, Any], error: str
 ) -> None:
     with pytest.raises(ProblemError) as refused:
-        await owner.submit({**SMALL, "source": source})
+        await owner.submit_task({**SMALL, "source": source})
     assert error in str(refused.value.problem)
 
 
@@ -118,7 +121,7 @@ async def test_a_long_international_host_is_refused_before_it_is_encoded(
 
     monkeypatch.setattr(punycode, "insertion_unsort", record)
     with pytest.raises(ProblemError) as refused:
-        await owner.submit({**SMALL, "source": source})
+        await owner.submit_task({**SMALL, "source": source})
     assert "must name a host" in str(refused.value.problem)
     assert not encoded
 
@@ -137,6 +140,8 @@ async def test_a_submit_neither_compiles_nor_evaluates_patterns(
     (node.root / "marked1.log").write_text("marked\n")
     source = {"plugin": "lines", "path": "marked[0-9].*", "pattern": "(?P<marked>.*)"}
     transform = [{"plugin": "fields", "types": {"day": "date"}, "formats": {"day": "marked %d.%m.%Y"}}]
-    ended = await over(owner, (await owner.submit({**SMALL, "source": source, "transform": transform})).id)
+    ended = await over(
+        owner, (await owner.submit_task({**SMALL, "source": source, "transform": transform})).id
+    )
     assert (ended.state, ended.run and ended.run.records.written) == ("succeeded", 1)
     assert not [text for text in used if "marked" in text]

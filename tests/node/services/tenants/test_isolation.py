@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 
-from collect_node.client.client import Client, ProblemError
+from collect_node import Client, ProblemError
 from collect_node.schema.access import TenantPolicy
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import TenantRules, roots_for
@@ -20,7 +20,7 @@ UNCHECKED = {"placement": {"nodes": ["first"]}, "retry": {"attempts": 1}}
 
 
 async def error_of(client: Client, spec: dict[str, Any]) -> str | None:
-    task = await over(client, (await client.submit(spec)).id)
+    task = await over(client, (await client.submit_task(spec)).id)
     assert task.run is not None
     return task.run.error
 
@@ -33,19 +33,19 @@ async def test_tasks_use_only_the_folder_of_their_tenant(
     async with Client([node.url], await create(owner, "filer")) as client:
         (node.root / "tenants/filer/own.jsonl").write_text('{"own":1}\n')
         assert await error_of(client, copying("own.jsonl", name="own")) is None
-        await client.export("own", tmp_path / "own")
+        await client.export_records("own", tmp_path / "own")
         assert (tmp_path / "own").read_text() == '{"own":1}\n'
         assert (node.root / "tenants/filer/out").is_dir()
         with pytest.raises(ProblemError, match="no such file"):
-            await client.submit(copying("private.jsonl"))
+            await client.submit_task(copying("private.jsonl"))
         for path in ("private.jsonl", "../../private.jsonl", str(node.root / "private.jsonl")):
             assert await error_of(client, copying(path, "stolen", **UNCHECKED))
         for path in ("private", "../../private"):
-            task = await client.submit(copying("own.jsonl", path, schedule="0 0 1 1 *", **UNCHECKED))
+            task = await client.submit_task(copying("own.jsonl", path, schedule="0 0 1 1 *", **UNCHECKED))
             with pytest.raises(ProblemError, match=r"nothing is published|cannot be read"):
-                await client.export(task.id, tmp_path / "stolen")
-        own = (await client.task("own")).id
-    assert [line async for line in owner.verify() if line.finding and line.finding.task == own] == []
+                await client.export_records(task.id, tmp_path / "stolen")
+        own = (await client.get_task("own")).id
+    assert [line async for line in owner.verify_data() if line.finding and line.finding.task == own] == []
 
 
 async def test_addresses_and_secrets_must_be_granted(node: RunningNode, owner: Client) -> None:
@@ -55,15 +55,15 @@ async def test_addresses_and_secrets_must_be_granted(node: RunningNode, owner: C
     assert await error_of(owner, spec) is None, "this leaves an open connection, which no tenant may use"
     async with Client([node.url], await create(owner, "caller")) as client:
         with pytest.raises(ProblemError, match="has no secret 'COMMON'") as refused:
-            await client.submit(spec)
+            await client.submit_task(spec)
         assert not refused.value.problem.errors[0].allowed
         await change(owner, "caller", secrets=["COMMON"])
         assert "collect tenant set caller networks+=127.0.0.1" in str(await error_of(client, spec))
         await change(owner, "caller", networks=["127.0.0.1"])
         assert await error_of(client, {**spec, "name": "call"}) is None
         await change(owner, "caller", secrets=None)
-        await client.control("call", "run")
-        errors = await until(lambda: client.errors("call"), "an error")
+        await client.control_task("call", "run")
+        errors = await until(lambda: client.list_errors("call"), "an error")
         assert "may not use the secret 'COMMON'" in errors[0].reason
 
 

@@ -7,8 +7,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from msgspec.json import encode
 
-from collect_node.client.client import Client, ProblemError, encode
+from collect_node import Client, ProblemError
 from collect_node.schema.access import TenantPolicy
 from node.problems import Refused
 from node.runtime.quotas import DAY, Quotas
@@ -24,15 +25,15 @@ async def test_too_many_tasks_are_refused_but_a_repeated_request_is_not(
     node: RunningNode, owner: Client
 ) -> None:
     async with Client([node.url], await create(owner, "few", tasks=2)) as client:
-        tasks = [await client.submit(YEARLY, key=key) for key in "aaba"]
-        for attempt in (client.submit(YEARLY), client.submit_batch(encode(YEARLY))):
+        tasks = [await client.submit_task(YEARLY, key=key) for key in "aaba"]
+        for attempt in (client.submit_task(YEARLY), client.submit_batch(encode(YEARLY))):
             with pytest.raises(
                 ProblemError, match="its quota tasks is 2: it must wait until tasks have ended"
             ) as error:
                 await attempt
             assert error.value.problem.status == 429
-        await client.delete(tasks[0].id)
-        await mesh.until(partial(client.submit, YEARLY), "room for a task", every=0.3)
+        await client.delete_task(tasks[0].id)
+        await mesh.until(partial(client.submit_task, YEARLY), "room for a task", every=0.3)
 
 
 @pytest.mark.parametrize("quota", ["records_per_day", "bytes_per_day", "storage"])
@@ -42,20 +43,20 @@ async def test_a_used_up_quota_holds_all_work(
     monkeypatch.setattr("node.services.tenants.daily.DAY", 1 << 40)  # no midnight during the test
     name = quota.replace("_", "-")
     async with Client([node.url], await create(owner, name, **{quota: 5})) as client:
-        waiting = await client.submit(YEARLY)
-        await client.submit({**SMALL, "sink": {"plugin": "jsonl", "path": "out"}})
+        waiting = await client.submit_task(YEARLY)
+        await client.submit_task({**SMALL, "sink": {"plugin": "jsonl", "path": "out"}})
         await until(lambda: node.app.core.table.backlog.limits.get(name) == 0, "the quota is used up", 60)
         with pytest.raises(
             ProblemError, match=f"has used about .* its quota {quota} is 5: it must wait until"
         ):
-            await client.submit(SMALL)
-        await client.control(waiting.id, "run")
-        await over(owner, (await owner.submit(SMALL)).id)
-        assert not (await client.tasks(last_run="succeeded", state=["scheduled"])).items
-        assert quota in (await client.why(waiting.id)).reasons[0]
+            await client.submit_task(SMALL)
+        await client.control_task(waiting.id, "run")
+        await over(owner, (await owner.submit_task(SMALL)).id)
+        assert not (await client.list_tasks(last_run="succeeded", state=["scheduled"])).items
+        assert quota in (await client.explain_task(waiting.id)).reasons[0]
         await change(owner, name, **{quota: None})
         async with asyncio.timeout(60):
-            while not (await client.tasks(last_run="succeeded", state=["scheduled"])).items:
+            while not (await client.list_tasks(last_run="succeeded", state=["scheduled"])).items:
                 await asyncio.sleep(0.05)
 
 
@@ -84,14 +85,14 @@ async def test_two_nodes_share_the_quotas(tmp_path: Path) -> None:
             await create(first, "t", running=3, tasks=20)
             await until(lambda: "t" in other.app.core.table.backlog.limits, "both know the tenant", 60)
             for _ in range(20):
-                await first.submit(endless)
+                await first.submit_task(endless)
             for most in (3, 5):
                 await change(first, "t", running=most)
                 async with asyncio.timeout(60):
                     while [other.app.quotas.used["t"][quota] for quota in ("running", "tasks")] != [most, 20]:
                         await asyncio.sleep(0.05)
             with pytest.raises(ProblemError, match="has 20 tasks"):
-                await second.submit(endless)
+                await second.submit_task(endless)
 
 
 def test_the_rate_allows_a_second_at_once_and_says_how_long_to_wait() -> None:

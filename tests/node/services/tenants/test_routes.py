@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 import pytest
 from aiohttp import ClientSession
+from msgspec.json import encode
 
-from collect_node.client.client import Client, ProblemError, encode
+from collect_node import Client, ProblemError
 from collect_node.schema.access import ROLES
 from collect_node.schema.tasks import Task
 from node.api.route import Route
@@ -40,14 +41,14 @@ def both(node: RunningNode) -> Neighbours:
         (node.root / "tenants/rival/rival.jsonl").write_text('{"rival":1}\nrival is broken\n')
         async with Client([node.url], token) as rival:
             await rival.store_secret("rival.KEY", "its value")
-            await rival.hold_lock("x", ttl=3600, holder="rival")
+            await rival.acquire_lock("x", ttl=3600, holder="rival")
             await rival.request("POST", "/v1/alerts", dict, body=encode({"text": "rival"}))
             await rival.request(
                 "POST", "/v1/silences", dict, body=encode({"expires": "1h", "reason": "rival"})
             )
             specs = copying("rival.jsonl", name="x"), {**SMALL, "name": "rival", "expect": {"records": 99}}
-            tasks = [await over(rival, (await rival.submit(spec)).id) for spec in specs]
-            tasks.append(await rival.submit({**YEARLY, "name": "rival-later"}))
+            tasks = [await over(rival, (await rival.submit_task(spec)).id) for spec in specs]
+            tasks.append(await rival.submit_task({**YEARLY, "name": "rival-later"}))
         assert [task.state for task in tasks] == ["partial", "failed", "scheduled"]
         return Neighbours({each.role: each.token for each in made}, tasks, token)
 
@@ -100,7 +101,7 @@ async def test_no_operation_shows_or_changes_anything_of_another_tenant(
             assert response.status == 404
         elif route.method == "GET" and "{" not in route.path:
             assert response.status == 200
-    assert [(await owner.task(task)).revision for task in ids] == [task.revision for task in both.tasks]
+    assert [(await owner.get_task(task)).revision for task in ids] == [task.revision for task in both.tasks]
 
 
 async def test_a_tenant_sees_its_own_part_of_everything(node: RunningNode, both: Neighbours) -> None:
@@ -128,7 +129,7 @@ async def test_a_tenant_sees_its_own_part_of_everything(node: RunningNode, both:
 @pytest.mark.usefixtures("both")
 async def test_numbers_are_those_of_the_own_tenant(node: RunningNode, owner: Client) -> None:
     async with Client([node.url], await create(owner, "idle")) as idle:
-        seen = await idle.cluster()
+        seen = await idle.get_cluster()
     assert (seen.tasks, seen.nodes[0].load) == ({}, {"tasks_per_s": 0, "records_per_s": 0})
 
 
@@ -137,7 +138,7 @@ async def test_events_are_those_of_the_own_tenant(http: ClientSession, owner: Cl
     async with http.get(f"/v1/events?scope={scope}") as response:
         await response.content.readline()
         for tenant in ("rival", "curious"):
-            task = await over(owner, (await owner.submit({**SMALL, "tenant": tenant})).id)
+            task = await over(owner, (await owner.submit_task({**SMALL, "tenant": tenant})).id)
         assert b"rival" not in await response.content.readuntil(task.id.encode())
 
 
@@ -145,8 +146,8 @@ async def test_a_body_cannot_name_another_tenant(node: RunningNode, both: Neighb
     foreign = {**SMALL, "tenant": "rival"}
     async with Client([node.url], both.tokens["admin"]) as curious:
         for attempt in (
-            curious.submit(foreign),
-            curious.plan(foreign),
+            curious.submit_task(foreign),
+            curious.plan_task(foreign),
             curious.create_access_token("spy", role="admin", tenant="rival"),
             curious.revoke_access_token("rival-admin"),
             curious.delete_secret("rival.KEY"),
@@ -157,7 +158,7 @@ async def test_a_body_cannot_name_another_tenant(node: RunningNode, both: Neighb
                 await attempt
         lines = SMALL, SMALL, foreign, {**SMALL, "isolated": False}
         ids = (await curious.submit_batch(b"\n".join(map(encode, lines)))).ids
-        assert [task and (await curious.task(task)).spec["isolated"] for task in ids] == [
+        assert [task and (await curious.get_task(task)).spec["isolated"] for task in ids] == [
             True,
             True,
             None,

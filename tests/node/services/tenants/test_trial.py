@@ -5,9 +5,10 @@ from typing import Any
 
 import pytest
 from aiohttp import ClientSession
+from msgspec.json import encode
 from redis import Redis
 
-from collect_node.client.client import Client, ProblemError, encode
+from collect_node import Client, ProblemError
 from node.execution.trial import FIELDS, LONGEST, QUEUE, RECORDS, Sample
 from node.services.tasks.trial import AT_ONCE
 from tests.node.running import RunningNode
@@ -34,7 +35,7 @@ async def test_records_are_transformed_and_cut_and_hold_no_secret(node: RunningN
         (node.root / "tenants/taster/in.jsonl").write_bytes(line + b"broken\n" + line * 50)
         await client.store_secret("taster.KEY", "hidden-4711")
         found = await tried(client, copying("in.jsonl", transform=[mask]))
-        assert (await client.tasks()).items == []
+        assert (await client.list_tasks()).items == []
     first = found.records[0]
     assert (len(found.records), len(first), len(first["long"])) == (RECORDS, FIELDS, LONGEST)
     assert (first["id"], first["echo"], sum(found.left_out.values())) == (str(2**70), '["***"]', 1)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from collect_node.client.client import Client
+from collect_node import Client
 from collect_node.schema.access import TenantPolicy
 from node.app import App
 from node.core.scheduling.task import LiveTask
@@ -46,11 +46,11 @@ async def test_a_run_finds_worker_token_robots_and_connection(
             }
             for name, source in sources.items():
                 task = {"name": name, "source": source, "sink": {"plugin": "discard"}}
-                await client.submit({**task, "schedule": "0 0 29 2 *"})
+                await client.submit_task({**task, "schedule": "0 0 29 2 *"})
             await until(lambda: bool(login.asked and site.asked and connections(api)), "all is warm", 120)
             assert (paths(api), paths(site)) == ([], ["/robots.txt"])
 
-            await client.control("api", "run")
+            await client.control_task("api", "run")
             await until(lambda: bool(api.asked), "the run asks", 120)
             assert paths(login) == ["/login"]
     finally:
