@@ -14,8 +14,7 @@ from node.cli.plan import change_lines
 from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, confirm, exit_code
 from node.cli.spec_files import read_specs
 from node.problems import invalid
-from node.spec.difference import differences
-from node.spec.problems import InvalidSpec
+from node.spec.problems import InvalidSpec, differences
 from node.spec.sinks import split_sinks
 
 if TYPE_CHECKING:

@@ -104,7 +104,7 @@ def compare(
         to: The context of the other mesh.
         tenant: Only the tasks of this tenant.
     """
-    from node.spec.difference import differences
+    from node.spec.problems import differences
 
     here, there = (
         call(one, lambda client: _described(client, name, tenant)) for one in (endpoint, Endpoint(context=to))

@@ -44,7 +44,7 @@ def try_task(
         collect try weather.toml
     """
     from node.config.config import ConfigError, load
-    from node.spec.destination import destinations
+    from node.spec.sinks import destinations
 
     (label, spec), *more = read_specs(file)
     if more:

@@ -23,7 +23,7 @@ from node.execution.loop import Control, StopReason
 from node.execution.pipeline import finish
 from node.execution.plugins import JobPlugins, PluginHost
 from node.execution.sink_check import SinkConflict, is_verifiable, verify_sink
-from node.spec.shape import Shape
+from node.spec.effective import Shape
 
 _EMPTY = Batch("", [], None, None)
 

@@ -8,10 +8,9 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     rules        rules that involve several fields or the mesh
     plugins      checks plugin names, options, secrets and paths
     fields       checks that the transforms leave the fields that a sink needs
-    problems     collects the errors and suggests the nearest known word
-    effective    applies later changes to a task; retry delays, rate shares, cursors
-    difference   finds the fields in which two specs differ
-    destination  says where a sink writes
+    problems     collects the errors of a task; finds the fields in which two specs differ
+    effective    decodes stored specs and applies later changes; says where a run starts
+    sinks        splits a task with `sinks` into several; says where a sink writes
     schedule     computes the next run of a schedule
     units        parses durations, sizes and rates
 

@@ -19,12 +19,12 @@ from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import NAME, TASK_NAME, NewTask, PlacementSpec, TaskSpec
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MOST
+from node.spec.effective import Shape
 from node.spec.fields import Step, check_fields, step
-from node.spec.model import SpecContext
-from node.spec.plugins import PluginChecker, describe_usage, split_path
+from node.spec.model import SpecContext, split_path
+from node.spec.plugins import PluginChecker, describe_usage
 from node.spec.problems import InvalidSpec, Problems, escape, kind, shown
 from node.spec.rules import check_rules, require_section
-from node.spec.shape import Shape
 from node.spec.sinks import split_sinks
 from node.spec.tenant_grants import DEFAULT, context_for
 from node.spec.units import with_numbers

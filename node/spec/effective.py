@@ -1,4 +1,4 @@
-"""Applies later changes to a task, and derives where a run starts and which ranges it collects."""
+"""Decodes stored specs, applies later changes to them, and derives where a run starts and which ranges it collects."""
 
 from collections import OrderedDict
 from typing import Any, NamedTuple
@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from collect_node.plugin import ordering
+from collect_node.plugin.options import converter
 from collect_node.schema.spec import (
     ErrorPolicy,
     Expectations,
@@ -50,6 +51,8 @@ class Kind(NamedTuple):
 
 decode_brief = msgspec.json.Decoder(Brief).decode
 _decode = msgspec.json.Decoder(TaskSpec).decode
+_sections = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_table = msgspec.json.Decoder(PluginTable).decode
 
 REMEMBERED = 256
 """Number of decoded specs that are cached. That is enough for the submits that wait for a disk at the same time."""
@@ -198,3 +201,31 @@ def wanted_ranges(spec: TaskSpec, covered: list[Interval], *, force: bool) -> li
     assert section is not None
     whole = [(section.from_, section.to)]
     return whole if force else gaps(whole, covered, ordering.parse)
+
+
+class Shape:
+    """Recognises tasks that differ only in the options of their source, as most tasks of a bulk submit do.
+
+    The results of checking the first one hold for the others.
+    `text`: a valid task as JSON. `collector`: the class of its source.
+    """
+
+    def __init__(self, text: bytes, collector: type[Any]) -> None:
+        self._rest = _sections(text)  # compared as text, because Python treats 1, 1.0 and true as equal
+        self._plugin = _table(self._rest.pop("source"))["plugin"]
+        self._convert = converter(collector.Options)
+
+    def source_of(self, text: bytes) -> tuple[PluginTable, Any] | None:
+        """The source of a task, as a table and as the plugin's options. Secrets in them are names.
+
+        None if the task has another shape, or any error.
+        """
+        try:
+            rest = _sections(text)
+            source = _table(rest.pop("source"))
+            given = {**source}
+            if given.pop("plugin") != self._plugin or rest != self._rest:
+                return None
+            return source, self._convert(given)
+        except Exception:  # noqa: BLE001 -- the full check meets the same error, and explains it
+            return None

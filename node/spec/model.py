@@ -1,8 +1,10 @@
-"""The base class of request bodies, and what a check needs to know about the mesh."""
+"""The base class of request bodies, and what a check needs to know about the mesh and its roots."""
 
 from collections.abc import Mapping, Sequence
 
 import msgspec
+
+DEFAULT_ROOT = "default"
 
 
 class Section(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -32,3 +34,9 @@ class SpecContext(msgspec.Struct, kw_only=True):
     """The same for each region."""
     tenant: str | None = None
     """The isolated tenant to which roots and secrets were narrowed."""
+
+
+def split_path(path: str) -> tuple[str, str]:
+    """Split "root:relative" into (root, relative). Without a root it is the default root."""
+    root, colon, relative = path.partition(":")
+    return (root, relative) if colon and "/" not in root else (DEFAULT_ROOT, path)

@@ -26,12 +26,11 @@ from collect_node.plugin.options import (
 from collect_node.plugin.tree import of_a_node
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.effective import program_of
-from node.spec.model import SpecContext
+from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
 from node.spec.problems import MASK, Problems, kind, shown
 from node.spec.tenant_grants import grant_remedy, own_folder, owns_secret
 from plugins.registry import Registry, UnknownPlugin, modes_of
 
-DEFAULT_ROOT = "default"
 LOOKED_AT = 100
 """Files that a submit checks when a pattern matches many."""
 MAX_LISTED = 10_000
@@ -366,12 +365,6 @@ def _refuse_mode(mode: Any, modes: frozenset[str], plugin: str, pointer: str, pr
         )
     else:
         problems.unknown(f"{pointer}/mode", "mode", str(mode), modes)
-
-
-def split_path(path: str) -> tuple[str, str]:
-    """Split "root:relative" into (root, relative). Without a root it is the default root."""
-    root, colon, relative = path.partition(":")
-    return (root, relative) if colon and "/" not in root else (DEFAULT_ROOT, path)
 
 
 def outside(relative: str) -> bool:

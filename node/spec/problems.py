@@ -1,9 +1,10 @@
-"""Collects the errors in a task, each with its JSON pointer, and suggests the nearest known word.
+"""Reports on a task by JSON pointer: its errors, each with a suggestion, and how it differs from another task.
 
 Values of secrets are never repeated.
 """
 
 import difflib
+import itertools
 import re
 from collections.abc import Iterable
 from typing import Any
@@ -105,3 +106,18 @@ class Problems:
     def raise_any(self) -> None:
         if self.items:
             raise InvalidSpec(self.items)
+
+
+def differences(before: Any, after: Any, pointer: str = "") -> dict[str, tuple[Any, Any]]:
+    """Compare two specs. Returns JSON pointer -> (value before, value after). A missing field counts as None."""
+    if isinstance(before or after, dict) and isinstance(after or {}, dict):
+        before, after = before or {}, after or {}
+        pairs = [(escape(name), before.get(name), after.get(name)) for name in sorted({*before, *after})]
+    elif isinstance(before, list) and isinstance(after, list):
+        pairs = [(str(at), *pair) for at, pair in enumerate(itertools.zip_longest(before, after))]
+    else:
+        return {} if before == after else {pointer: (before, after)}
+    changes: dict[str, tuple[Any, Any]] = {}
+    for name, old, new in pairs:
+        changes |= differences(old, new, f"{pointer}/{name}")
+    return changes

@@ -1,13 +1,21 @@
-"""Splits a task with `sinks` into one task for each of them, named NAME.SINK.
+"""The sinks of a task: says where each one writes, and splits a task with `sinks` into tasks named NAME.SINK.
 
-So each sink has its own position, retries and dead letters, and continues while another one is down. The price is that
-each reads the source separately. A task with a list of sinks reads it once, but its run needs all of them.
+After a split each sink has its own position, retries and dead letters, and continues while another one is down. The
+price is that each reads the source separately. A task with a list of sinks reads it once, but needs all of them.
 """
 
+from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
-from collect_node.schema.spec import MAX_SINKS
-from node.spec.problems import Problems, escape
+from collect_node.schema.spec import MAX_SINKS, PluginTable, TaskSpec
+from node.spec.model import split_path
+from node.spec.problems import Problems, escape, shown
+
+PLACES = (
+    "program", "url", "path", "schema", "table", "collection", "exchange", "routing_key", "hash", "list", "stream",
+)  # fmt: skip
+"""Options of sinks that name a place."""
 
 
 def split_sinks(table: Any) -> dict[str, Any]:
@@ -30,3 +38,22 @@ def split_sinks(table: Any) -> dict[str, Any]:
         f"/sinks/{escape(sink)}": {**common, "name": f"{name}.{sink}", "sink": options}
         for sink, options in sinks.items()
     }
+
+
+def destinations(spec: TaskSpec, folders: Mapping[str, str]) -> list[str]:
+    """For each sink, the plugin and the places that its options name. `folders`: root name -> absolute path.
+
+    The paths of an isolated task stay relative: a tenant must not learn the folders of the host.
+    """
+    return [_destination(sink, {} if spec.isolated else folders) for sink in spec.sink]
+
+
+def _destination(sink: PluginTable, folders: Mapping[str, str]) -> str:
+    named = [(name, sink[name]) for name in PLACES if isinstance(sink.get(name), str)]
+    places = [_absolute(value, folders) if name == "path" else value for name, value in named]
+    return " ".join([sink["plugin"], *(str(shown(place)) for place in places)])
+
+
+def _absolute(path: str, folders: Mapping[str, str]) -> str:
+    root, relative = split_path(path)
+    return str(Path(folders[root], relative)) if root in folders and "://" not in path else path

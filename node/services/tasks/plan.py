@@ -12,10 +12,10 @@ from node.services.tasks.control import ANEW, identity
 from node.services.tasks.router import TaskRouter
 from node.services.tasks.submit import goes_on, name_taken, without_range
 from node.spec.check import Checked
-from node.spec.destination import destinations
-from node.spec.difference import differences
 from node.spec.effective import lower_bound, wanted_ranges
+from node.spec.problems import differences
 from node.spec.schedule import first_start
+from node.spec.sinks import destinations
 
 
 class SubmitPlans:

@@ -14,9 +14,8 @@ from node.problems import Refused, refuse
 from node.services.tasks.group_commit import SINCE
 from node.services.tasks.read import TaskReads, plain
 from node.services.tasks.write import TaskWrites, require_disks, run_name
-from node.spec.difference import differences
 from node.spec.effective import decode_spec
-from node.spec.problems import shown
+from node.spec.problems import differences, shown
 from sharding.ids import TaskId, batch_name
 from sharding.slots import task_digest
 from state.entries import Batch

@@ -8,8 +8,8 @@ import msgspec
 from collect_node.schema.tasks import LogEntry
 from gossip.identity import NodeId
 from node.core.task_view import TaskReader, instant
-from node.spec.difference import differences
 from node.spec.effective import effective
+from node.spec.problems import differences
 from state import merge
 
 MOST = 200

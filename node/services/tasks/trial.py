@@ -23,7 +23,7 @@ from node.service import Host
 from node.services.tasks.router import TaskRouter
 from node.services.tasks.routes import refused_if_invalid
 from node.spec.check import Checked
-from node.spec.destination import destinations
+from node.spec.sinks import destinations
 
 AT_ONCE = 2
 """Maximum concurrent trials per tenant on one node."""
