@@ -95,6 +95,7 @@ def plugins_of(*projects: Path) -> Registry:
     registry = Registry()
     for project in projects:
         groups = tomllib.loads((project / "pyproject.toml").read_text())["project"]["entry-points"]
+        groups.pop("collect_node.sql_dialects", None)
         for group, points in groups.items():
             kind = group.partition(".")[2].removesuffix("s")
             for name, target in points.items():

@@ -5,17 +5,17 @@
     changes      follows the changes of a MySQL or MariaDB table
 
     connection   the options that they share, and how to connect
-    place        the URL of a database, taken apart and checked
+    url          parses the URL of a database, and finds its dialect
     database     what source and sink ask of a database
     server       deadlines and keepalive for the connections to servers
     mysql, postgresql, sqlite
-                 implement it, each with its driver
+                 the dialects: each implements `database` with its driver, and has an entry point
     values       turns values of databases into JSON values
 
 Reading. `relation` describes a table, a view or a query. `shards` cuts it into ranges of its key, `scan` reads a range
 page by page in the order that `keyset` defines, and `choice` leaves out the rows that a range or a cursor does not
-select. `ties` finds the upper bound of an incremental run and the rows at that bound, and `horizon` keeps the cursor
-below open transactions. `binlog` reads the log of changes.
+select. `cursor_boundary` finds the upper bound of an incremental run and the rows at that bound, and `horizon` keeps
+the cursor below open transactions. `binlog` reads the log of changes.
 
 Writing. `columns` creates tables and changes them as records need it, with the types that `kinds` chooses. `writer`
 writes the records of a shard, `state` the positions of the shards, and `publish` publishes the rows of a finished run,

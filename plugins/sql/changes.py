@@ -28,12 +28,12 @@ from collect_node.plugin.options import Idle, InvalidOption, about
 from plugins.sql import relation
 from plugins.sql.connection import HARMLESS, SqlOptions, connected
 from plugins.sql.database import matching
+from plugins.sql.mysql import DIALECT, Mysql
 from plugins.sql.relation import Relation
 from plugins.sql.scan import Scan
 
 if TYPE_CHECKING:
     from plugins.sql.binlog import Change, Place
-    from plugins.sql.mysql import Mysql
 
 CHANGE, CHANGED_AT = "_change", "_changed_at"
 """The fields that a record has besides the columns."""
@@ -51,9 +51,9 @@ class MysqlChangesOptions(SqlOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.place.dialect != "mysql" or not self.place.database:
+        if self.place.dialect != DIALECT or not self.place.database:
             raise InvalidOption(
-                "url", "must name a database of MySQL or MariaDB", allowed="mysql://user@host/database"
+                "url", "must name a database of MySQL or MariaDB", allowed=DIALECT.example_url
             )
 
 
@@ -110,12 +110,12 @@ class MysqlChanges:
         while self._open:
             await self._open.pop().close()
 
-    async def _connected(self) -> "Mysql":
+    async def _connected(self) -> Mysql:
         db = cast("Mysql", await connected(self._context))
         self._open.append(db)
         return db
 
-    async def _relation(self, db: "Mysql") -> Relation:
+    async def _relation(self, db: Mysql) -> Relation:
         one = await relation.table(db, None, self._options.table, ())
         wrong = next((column for column in one.key if column.kind not in KEYS), None)
         if wrong is not None:
@@ -127,7 +127,7 @@ class MysqlChanges:
         return one
 
     async def _parts(
-        self, db: "Mysql", one: Relation, context: CollectContext
+        self, db: Mysql, one: Relation, context: CollectContext
     ) -> "AsyncIterator[tuple[list[Record], Place]]":
         """Records, and the place after them."""
         from plugins.sql.binlog import Place, check_settings, end_of_log, follow
@@ -156,7 +156,7 @@ class MysqlChanges:
                 return
 
 
-async def _current(db: "Mysql", one: Relation, rows: "Mapping[tuple[Any, ...], Change]") -> list[Record]:
+async def _current(db: Mysql, one: Relation, rows: "Mapping[tuple[Any, ...], Change]") -> list[Record]:
     """The rows with these keys as they are now. Deleted rows come first, with their keys only."""
     if not rows:
         return []

@@ -1,6 +1,7 @@
 """The options that the source and the sink share, and the connection that they describe."""
 
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Annotated
 
 import msgspec
@@ -17,9 +18,8 @@ from collect_node.plugin.options import (
 )
 from plugins.net import address_of
 from plugins.sql.database import Database
-from plugins.sql.url import EXAMPLES, Access, OpenPassword, Place, Tls, parse
+from plugins.sql.url import Access, OpenPassword, Place, Tls, list_example_urls, load_dialects, parse
 
-DRIVERS = {"mysql": "asyncmy", "postgresql": "asyncpg"}
 HARMLESS = frozenset({"password", "timeout", "tls"})
 """Options that change how a source reads, not what."""
 
@@ -27,7 +27,7 @@ HARMLESS = frozenset({"password", "timeout", "tls"})
 class SqlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Where the database is."""
 
-    url: Annotated[str, about("The database, without the password.", *EXAMPLES)] = ""
+    url: Annotated[str, about("The database, without the password.", *list_example_urls())] = ""
     path: Annotated[
         str,
         about("An SQLite file, below a root: the same as `url` with `sqlite:` before it.", "data/shop.db"),
@@ -58,7 +58,7 @@ class SqlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             raise InvalidOption("path", "cannot be used with url", remedy="remove one of them")
         if not (self.url or self.path):
             raise InvalidOption(
-                "url", "is missing", allowed=EXAMPLES, remedy="add url, or path for an SQLite file"
+                "url", "is missing", allowed=list_example_urls(), remedy="add url, or path for an SQLite file"
             )
         try:
             place = parse(self.url) if self.url else None
@@ -69,20 +69,24 @@ class SqlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
                 remedy='remove it there, and set password = { secret = "NAME" }',
             ) from None
         except ValueError as error:
-            raise InvalidOption("url", str(error), allowed=EXAMPLES) from None
-        if place is not None and place.dialect in DRIVERS:
-            needs("url", DRIVERS[place.dialect], "sql")
+            raise InvalidOption("url", str(error), allowed=list_example_urls()) from None
+        if place is not None and place.dialect.driver:
+            needs("url", place.dialect.driver, "sql")
 
     def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
-        if self.place.dialect == "sqlite":
+        if self.place.path:
             if self.password:
-                yield report_ignored("password", "on an SQLite file")
+                yield report_ignored("password", "on a database that is a file")
             if self.tls != "auto":
-                yield report_ignored("tls", "on an SQLite file")
+                yield report_ignored("tls", "on a database that is a file")
 
     @property
     def place(self) -> Place:
-        return parse(self.url or f"sqlite:{self.path}")
+        if self.url:
+            return parse(self.url)
+        return parse(
+            next(dialect.prefix for dialect in load_dialects() if dialect.is_default_for_path) + self.path
+        )
 
 
 def paths(options: SqlOptions) -> tuple[str, ...]:
@@ -91,33 +95,16 @@ def paths(options: SqlOptions) -> tuple[str, ...]:
 
 
 async def connected(context: PluginContext, *, target: str = "") -> Database:
-    """A new connection. `target`: see `Access`. Only with a target may an SQLite file be created and changed."""
+    """Open a new connection. `target`: see `Access`."""
     options: SqlOptions = context.options
     place = options.place
-    if place.dialect == "sqlite":
-        from plugins.sql.sqlite import Sqlite
-
-        return await Sqlite(
-            context.roots.resolve(place.path), place.path, options.timeout, writes=bool(target)
-        ).connect()
-    address = await address_of(context.network, place.host, place.port)
     access = Access(
         place=place,
-        address=address,
+        address="" if place.path else await address_of(context.network, place.host, place.port),
+        file=context.roots.resolve(place.path) if place.path else Path(),
         password=options.password or "",
         tls=options.tls,
         timeout=options.timeout,
         target=target,
     )
-    return await server(access).connect()
-
-
-def server(access: Access) -> Database:
-    """The `Database` for a server, not yet connected."""
-    if access.place.dialect == "mysql":
-        from plugins.sql.mysql import Mysql
-
-        return Mysql(access)
-    from plugins.sql.postgresql import Postgresql
-
-    return Postgresql(access)
+    return await access.create_database().connect()

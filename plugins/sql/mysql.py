@@ -15,12 +15,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, Self
 
-import asyncmy
 import msgspec
-from asyncmy import converters, errors
-from asyncmy.constants import FIELD_TYPE as TYPE
-from asyncmy.constants import FLAG
-from asyncmy.cursors import SSCursor
 
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
 from collect_node.plugin.exact_json import from_json, text_of, to_json
@@ -38,7 +33,7 @@ from plugins.sql.database import (
 )
 from plugins.sql.kinds import INT64
 from plugins.sql.server import MAX_CLEANUP, MAX_STALL, ServerDatabase, detect_dead_peer
-from plugins.sql.url import Access, shown, tls_context, unreachable
+from plugins.sql.url import Access, Dialect, shown, tls_context, unreachable
 from plugins.sql.values import (
     as_text,
     decimal,
@@ -88,22 +83,57 @@ logging.getLogger("asyncmy").setLevel(logging.ERROR)  # it logs each warning of 
 _without_tls: set[tuple[str, int]] = set()
 """Servers that cannot encrypt, as far as this process knows. Asking costs a connection."""
 
+
+class FieldType:
+    """The codes of column types in MySQL's client protocol."""
+
+    DECIMAL, TINY, SHORT, LONG, FLOAT, DOUBLE = range(6)
+    TIMESTAMP, LONGLONG, INT24, DATE, TIME, DATETIME, YEAR = range(7, 14)
+    BIT, JSON, NEWDECIMAL = 16, 245, 246
+    TINY_BLOB, MEDIUM_BLOB, LONG_BLOB, BLOB, VAR_STRING, STRING, GEOMETRY = range(249, 256)
+
+
+class FieldFlag:
+    """The flags of a column in MySQL's client protocol."""
+
+    NOT_NULL, UNSIGNED, ENUM, SET = 1, 32, 256, 2048
+
+
 _WHOLE = {int, bool, type(None)}
-_AS_TEXT = {TYPE.DECIMAL, TYPE.NEWDECIMAL, TYPE.DATETIME, TYPE.TIMESTAMP, TYPE.DATE, TYPE.TIME}
+_AS_TEXT = {
+    FieldType.DECIMAL,
+    FieldType.NEWDECIMAL,
+    FieldType.DATETIME,
+    FieldType.TIMESTAMP,
+    FieldType.DATE,
+    FieldType.TIME,
+}
 """The driver's own objects for these would lose zero dates, and take longer."""
-_DECODERS = {key: value for key, value in converters.conversions.items() if key not in _AS_TEXT}
-_BITS = {TYPE.TINY: 8, TYPE.SHORT: 16, TYPE.INT24: 24, TYPE.LONG: 32, TYPE.LONGLONG: 64}
-_LONG = {TYPE.TINY_BLOB, TYPE.MEDIUM_BLOB, TYPE.LONG_BLOB, TYPE.BLOB, TYPE.JSON, TYPE.GEOMETRY}
+_BITS = {
+    FieldType.TINY: 8,
+    FieldType.SHORT: 16,
+    FieldType.INT24: 24,
+    FieldType.LONG: 32,
+    FieldType.LONGLONG: 64,
+}
+_LONG = {
+    FieldType.TINY_BLOB,
+    FieldType.MEDIUM_BLOB,
+    FieldType.LONG_BLOB,
+    FieldType.BLOB,
+    FieldType.JSON,
+    FieldType.GEOMETRY,
+}
 _KINDS: dict[int, tuple[str, Callable[[Any], Any] | None]] = {
-    **dict.fromkeys((*_BITS, TYPE.YEAR), ("integer", None)),
-    TYPE.FLOAT: ("number", single),
-    TYPE.DOUBLE: ("number", None),
-    TYPE.TIMESTAMP: ("timestamp", iso_utc),
-    TYPE.DATETIME: ("datetime", iso),
-    TYPE.DATE: ("date", None),
-    TYPE.TIME: ("time", trimmed),
-    TYPE.BIT: ("integer", from_bits),
-    TYPE.JSON: ("json", from_json),
+    **dict.fromkeys((*_BITS, FieldType.YEAR), ("integer", None)),
+    FieldType.FLOAT: ("number", single),
+    FieldType.DOUBLE: ("number", None),
+    FieldType.TIMESTAMP: ("timestamp", iso_utc),
+    FieldType.DATETIME: ("datetime", iso),
+    FieldType.DATE: ("date", None),
+    FieldType.TIME: ("time", trimmed),
+    FieldType.BIT: ("integer", from_bits),
+    FieldType.JSON: ("json", from_json),
 }
 
 _CREDENTIALS = "check the user in the URL and the secret that `password` names"
@@ -204,10 +234,10 @@ class Mysql(ServerDatabase):
     null_test = "<=> NULL"  # IS NULL is also true of a zero date
     row_comparisons = False
 
-    driver_errors = (errors.MySQLError,)
-
     def __init__(self, access: Access) -> None:
-        super().__init__(access)
+        from asyncmy.errors import MySQLError
+
+        super().__init__(access, (MySQLError,))
         self.connection: Any = None
         """The driver's connection, for reading the binary log."""
         self._transport: Any = None
@@ -217,6 +247,8 @@ class Mysql(ServerDatabase):
         """The driver's connection that has the settings `_READING`."""
 
     async def connect(self) -> Self:
+        from asyncmy.converters import conversions
+
         place, timeout = self._access.place, self._access.timeout
         settings = {
             "host": self._access.address or place.host,
@@ -224,7 +256,7 @@ class Mysql(ServerDatabase):
             "user": place.user,
             "password": self._access.password,
             "db": place.database or None,
-            "conv": _DECODERS,
+            "conv": {key: value for key, value in conversions.items() if key not in _AS_TEXT},
             "autocommit": True,
             "binary_prefix": True,
             "connect_timeout": self._connect_timeout,
@@ -295,6 +327,8 @@ class Mysql(ServerDatabase):
     async def page(
         self, statement: str, values: Sequence[Any], long: Sequence[int] = (), most: int = 0
     ) -> Page:
+        from asyncmy.cursors import SSCursor
+
         rows: list[Row] = []
         size = 0
         async with self.guard():
@@ -505,8 +539,8 @@ class Mysql(ServerDatabase):
 
     def _column(self, field: Any) -> Column:
         code, quoted, scale = field.type_code, self.quoted(field.name), field.scale
-        if code in (TYPE.DECIMAL, TYPE.NEWDECIMAL):
-            signs = (scale > 0) + (not field.flags & FLAG.UNSIGNED)
+        if code in (FieldType.DECIMAL, FieldType.NEWDECIMAL):
+            signs = (scale > 0) + (not field.flags & FieldFlag.UNSIGNED)
             kind, json = decimal(field.length - signs, scale)
         elif code in _KINDS:
             kind, json = _KINDS[code]
@@ -515,12 +549,14 @@ class Mysql(ServerDatabase):
         return Column(
             name=field.name,
             quoted=quoted,
-            select=f"({quoted} + 0e0)" if code == TYPE.FLOAT else quoted,  # its own text has six digits only
+            select=f"({quoted} + 0e0)"
+            if code == FieldType.FLOAT
+            else quoted,  # its own text has six digits only
             kind=kind,
             long=code in _LONG,
             room=_room(field),
-            type=FIXED if code == TYPE.STRING and field.charsetnr == BINARY else "",
-            nullable=not field.flags & FLAG.NOT_NULL,
+            type=FIXED if code == FieldType.STRING and field.charsetnr == BINARY else "",
+            nullable=not field.flags & FieldFlag.NOT_NULL,
             key_type=_key_type(field),
             json=json,
         )
@@ -575,11 +611,13 @@ class Mysql(ServerDatabase):
 
 
 async def _connected(settings: dict[str, Any], access: Access) -> Any:
+    import asyncmy
+
     tls, server = access.tls, (access.place.host, access.place.port)
     if tls != "off" and (tls != "auto" or server not in _without_tls):
         try:
             return await asyncmy.connect(**settings, ssl=tls_context(access))
-        except errors.OperationalError as error:
+        except asyncmy.errors.OperationalError as error:
             if tls != "auto" or not isinstance(error.__cause__, ssl.SSLError):
                 raise
             _without_tls.add(server)
@@ -597,15 +635,17 @@ def _time(text: str) -> str:
 def _room(field: Any) -> int | None:
     """`Column.room`. For a fixed-length binary column, its length in bytes."""
     if field.type_code in _BITS:
-        return int(2 ** (_BITS[field.type_code] - (not field.flags & FLAG.UNSIGNED)) - 1)
-    if field.type_code in (TYPE.VAR_STRING, TYPE.STRING):
+        return int(2 ** (_BITS[field.type_code] - (not field.flags & FieldFlag.UNSIGNED)) - 1)
+    if field.type_code in (FieldType.VAR_STRING, FieldType.STRING):
         return int(field.length) // (1 if field.charsetnr == BINARY else UTF8)
     return None
 
 
 def _number(error: BaseException | None) -> int:
     """The server's number of the error. 0: there is none, for example because the server speaks another protocol."""
-    number = error.args[0] if isinstance(error, errors.MySQLError) and error.args else 0
+    from asyncmy.errors import MySQLError
+
+    number = error.args[0] if isinstance(error, MySQLError) and error.args else 0
     return number if isinstance(number, int) else 0
 
 
@@ -627,11 +667,11 @@ def _as_stored(value: float, key_type: str) -> float:
 
 def _key_type(field: Any) -> str:
     """Name the types that `Mysql.sort_key` treats specially."""
-    if field.flags & (FLAG.ENUM | FLAG.SET):
-        return "enum" if field.flags & FLAG.ENUM else "set"
-    if field.type_code == TYPE.DOUBLE and field.scale <= MAX_SCALE:
+    if field.flags & (FieldFlag.ENUM | FieldFlag.SET):
+        return "enum" if field.flags & FieldFlag.ENUM else "set"
+    if field.type_code == FieldType.DOUBLE and field.scale <= MAX_SCALE:
         return f"double {field.scale}"
-    return {TYPE.FLOAT: "float", TYPE.YEAR: "year", TYPE.BIT: "bit"}.get(field.type_code, "")
+    return {FieldType.FLOAT: "float", FieldType.YEAR: "year", FieldType.BIT: "bit"}.get(field.type_code, "")
 
 
 def _indexes(rows: Sequence[Row]) -> tuple[dict[str, Index], dict[str, Index]]:
@@ -651,3 +691,6 @@ def _indexes(rows: Sequence[Row]) -> tuple[dict[str, Index], dict[str, Index]]:
             descending=tuple(part[4] for part in parts if part[5] == "D"),
         )
     return whole, prefixed
+
+
+DIALECT = Dialect(schemes=("mysql", "mariadb"), port=3306, driver="asyncmy", create_database=Mysql)

@@ -16,7 +16,6 @@ import re
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Self
 
-import asyncpg
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
@@ -36,7 +35,7 @@ from plugins.sql.database import (
     upserting,
 )
 from plugins.sql.server import MAX_CLEANUP, MAX_STALL, ServerDatabase, detect_dead_peer
-from plugins.sql.url import Access, shown, tls_context, unreachable
+from plugins.sql.url import Access, Dialect, shown, tls_context, unreachable
 from plugins.sql.values import as_text, decimal, finite, from_base64, iso, single, to_base64
 
 APPLICATION = "collect-node"
@@ -123,10 +122,10 @@ class Postgresql(ServerDatabase):
         "json": "jsonb",
     }
 
-    driver_errors = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError)
-
     def __init__(self, access: Access) -> None:
-        super().__init__(access)
+        import asyncpg
+
+        super().__init__(access, (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError))
         self._connection: Any = None
         self._operators: dict[str, str] = {}
         """Type -> the schema of its comparison operators, for the types of extensions that `columns` has met."""
@@ -138,6 +137,8 @@ class Postgresql(ServerDatabase):
         """Each transaction of a sink shares this advisory lock. It excludes nobody, and only marks the session."""
 
     async def connect(self) -> Self:
+        import asyncpg
+
         access, place = self._access, self._access.place
         connect = functools.partial(
             asyncpg.connect,
@@ -252,7 +253,7 @@ class Postgresql(ServerDatabase):
         """The driver has already asked the server to cancel what a cancelled job left running."""
         if self._connection is not None:
             try:
-                with contextlib.suppress(OSError, *self.driver_errors):
+                with contextlib.suppress(OSError, *self._driver_errors):
                     await asyncio.wait_for(self._connection.close(), min(MAX_CLEANUP, self._access.timeout))
             finally:
                 self._abort()
@@ -588,3 +589,6 @@ def _exact(column: Column, modifier: int, solid: bool) -> Column:  # noqa: FBT00
     elif column.kind == "text" and modifier >= 0:
         changes["room"] = modifier - 4
     return msgspec.structs.replace(column, **changes)
+
+
+DIALECT = Dialect(schemes=("postgresql", "postgres"), port=5432, driver="asyncpg", create_database=Postgresql)

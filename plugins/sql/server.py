@@ -1,4 +1,4 @@
-"""What MySQL and PostgreSQL share: no call waits for ever, and no stalled transaction keeps its locks.
+"""What the dialects of servers share: no call waits for ever, and no stalled transaction keeps its locks.
 
 Every call has a deadline in the client. When it passes, the connection is dropped, and the next attempt opens another.
 
@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncIterator
-from typing import ClassVar
 
 from collect_node.plugin import CollectError, Retryable
 from plugins.net import enable_keepalive
@@ -34,11 +33,10 @@ MAX_UNACKNOWLEDGED_MS = 60_000
 
 
 class ServerDatabase(Database):
-    """A connection to a server. Call `connect` first."""
+    """A connection to a server. Call `connect` first. `driver_errors`: the exceptions that `_error` translates."""
 
-    driver_errors: ClassVar[tuple[type[Exception], ...]]
-
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: Access, driver_errors: tuple[type[Exception], ...]) -> None:
+        self._driver_errors = driver_errors
         self.where = str(access.place)
         self._access = access
         self._connect_timeout = access.place.connect_timeout or min(MAX_CONNECT, access.timeout + GRACE)
@@ -53,7 +51,7 @@ class ServerDatabase(Database):
         """Give calls of the driver a deadline, by default `timeout`, and turn their errors into CollectErrors."""
         seconds = seconds or self._access.timeout + min(GRACE, self._access.timeout)
         deadline = asyncio.timeout(seconds)
-        errors: tuple[type[BaseException], ...] = (asyncio.CancelledError, OSError, *self.driver_errors)
+        errors: tuple[type[BaseException], ...] = (asyncio.CancelledError, OSError, *self._driver_errors)
         try:
             async with deadline:
                 yield

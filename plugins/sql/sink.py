@@ -39,6 +39,7 @@ from plugins.sql.erasing import erase
 from plugins.sql.ownership import Ownership
 from plugins.sql.publish import Publisher
 from plugins.sql.state import HELD, POSITIONS, SHOWN, TARGETS, State, Stored, encoded
+from plugins.sql.url import load_dialects
 from plugins.sql.verify import Verifier
 from plugins.sql.writer import Gone, Pending, Refusal, Writer
 
@@ -82,9 +83,8 @@ class SqlSinkOptions(SqlOptions):
     def __post_init__(self) -> None:
         super().__post_init__()
         if not _is_table_name(self.table):
-            raise InvalidOption(
-                "table", "is not a valid table name", allowed="a name without the prefix sqlite_ or _collect_"
-            )
+            allowed = f"a name without the prefix {' or '.join(_list_reserved_prefixes())}"
+            raise InvalidOption("table", "is not a valid table name", allowed=allowed)
         if not (self.schema or "").isprintable():
             raise InvalidOption("schema", "contains a control character", remedy="remove it")
         for kind in self.types.values():
@@ -308,4 +308,8 @@ class _RolledBack(Exception):
 
 
 def _is_table_name(name: str) -> bool:
-    return bool(name) and name.isprintable() and not name.lower().startswith(("sqlite_", "_collect_"))
+    return bool(name) and name.isprintable() and not name.lower().startswith(_list_reserved_prefixes())
+
+
+def _list_reserved_prefixes() -> tuple[str, ...]:
+    return (*(prefix for dialect in load_dialects() for prefix in dialect.reserved_prefixes), "_collect_")

@@ -31,6 +31,7 @@ from plugins.sql.database import (
     lock_wait_error,
     upserting,
 )
+from plugins.sql.url import Access, Dialect
 from plugins.sql.values import as_text, finite, to_base64
 
 T = TypeVar("T")
@@ -464,3 +465,15 @@ def _json(value: Any) -> Any:
 def _escaped(raw: bytes) -> str:
     """Decode UTF-8; invalid bytes become lone surrogates (PEP 383)."""
     return raw.decode("utf-8", "surrogateescape")
+
+
+def _create_database(access: Access) -> Sqlite:
+    return Sqlite(access.file, access.place.path, access.timeout, writes=bool(access.target))
+
+
+DIALECT = Dialect(
+    schemes=("sqlite",),
+    create_database=_create_database,
+    is_default_for_path=True,
+    reserved_prefixes=("sqlite_",),
+)

@@ -1,8 +1,13 @@
-"""Where a database is: its URL, taken apart and checked."""
+"""Parses the URL of a database, and finds the dialect that its scheme names."""
 
+import functools
+import importlib.metadata
+import logging
 import os
 import re
 import ssl
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -10,24 +15,15 @@ import msgspec
 
 from collect_node.plugin import CollectError, Retryable
 from plugins.net import certificate_error
-from plugins.sql.database import ALIAS
+from plugins.sql.database import ALIAS, Database
 
-Dialect = Literal["mysql", "postgresql", "sqlite"]
-SCHEMES: dict[str, Dialect] = {
-    "mysql": "mysql",
-    "mariadb": "mysql",
-    "postgresql": "postgresql",
-    "postgres": "postgresql",
-    "sqlite": "sqlite",
-}
-EXAMPLES = ["mysql://user@host/database", "postgresql://user@host/database", "sqlite:root:path"]
+ENTRY_POINTS = "collect_node.sql_dialects"
 AROUND = f") AS {ALIAS}"
 """Follows a query, which is put in parentheses so that it can only be one statement that returns rows."""
 _UNTRUSTED = (
     "let the system of the node trust the authority that has signed it; to encrypt without this check, set "
     'tls = "on" and remove the parameters of the URL'
 )
-PORTS = {"mysql": 3306, "postgresql": 5432}
 
 Tls = Literal["off", "auto", "on", "verify"]
 _STRICTNESS = ("auto", "off", "on", "verify")
@@ -57,8 +53,55 @@ _OTHER_PARAMETERS = {
 """Parameter of a URL -> the pattern of its value, and that in words."""
 
 
+class Dialect(msgspec.Struct, frozen=True, kw_only=True):
+    """A kind of database. An entry point in the group `collect_node.sql_dialects` names each one.
+
+    Every node loads the modules of all dialects, so such a module must import its driver only when it connects.
+    """
+
+    schemes: tuple[str, ...]
+    """The schemes of its URLs, in lower case. Messages show the first one."""
+    create_database: Callable[["Access"], Database]
+    """Returns a connection that is not open yet."""
+    port: int = 0
+    """The default port of the server. 0: the database is a file, and its URL has the form `scheme:root:path`."""
+    driver: str = ""
+    """The module from the extra `sql` that it needs. A third-party package lists its driver as a dependency instead."""
+    is_default_for_path: bool = False
+    """Whether the option `path`, which has no scheme, names a file of this dialect."""
+    reserved_prefixes: tuple[str, ...] = ()
+    """Prefixes of table names that the database keeps for itself, in lower case."""
+
+    @property
+    def prefix(self) -> str:
+        return self.schemes[0] + ("://" if self.port else ":")
+
+    @property
+    def example_url(self) -> str:
+        return self.prefix + ("user@host/database" if self.port else "root:path")
+
+
+@functools.cache
+def load_dialects() -> tuple[Dialect, ...]:
+    """Load the installed dialects. Our own come first, so no other package can take over their schemes."""
+    points = importlib.metadata.entry_points(group=ENTRY_POINTS)
+    dialects = []
+    for point in sorted(points, key=lambda point: (not point.module.startswith("plugins.sql."), point.name)):
+        try:
+            if not isinstance(dialect := point.load(), Dialect):
+                raise TypeError(f"{point.value} is not a Dialect")
+            dialects.append(dialect)
+        except Exception as error:  # noqa: BLE001 -- a broken package must not disable the other dialects
+            logging.getLogger(__name__).warning("the SQL dialect %s does not load: %r", point.name, error)
+    return tuple(dialects)
+
+
+def list_example_urls() -> list[str]:
+    return [dialect.example_url for dialect in load_dialects()]
+
+
 class Place(msgspec.Struct, frozen=True, kw_only=True):
-    """A database. `path`: the SQLite file; the other fields are for servers.
+    """A database. `path`: its file, if it is one; the other fields are for servers.
 
     `tls`, `connect_timeout` and `application_name` come from the parameters of the URL.
     """
@@ -85,25 +128,26 @@ class OpenPassword(ValueError):
 def parse(url: str) -> Place:
     """Raises ValueError with a message for the user."""
     scheme, colon, rest = url.partition(":")
-    dialect = SCHEMES.get(scheme.lower())
+    dialect = next((dialect for dialect in load_dialects() if scheme.lower() in dialect.schemes), None)
     if not colon or dialect is None:
-        raise ValueError("must begin with mysql://, postgresql:// or sqlite:")
-    if dialect == "sqlite":
+        *others, last = (dialect.prefix for dialect in load_dialects())
+        raise ValueError(f"must begin with {', '.join(others)} or {last}")
+    if not dialect.port:
         if not rest or rest.startswith("/"):
-            raise ValueError("must name a file below a root, as sqlite:root:path")
+            raise ValueError(f"must name a file below a root, as {dialect.example_url}")
         return Place(dialect=dialect, path=rest)
     form = "must have the form scheme://user@host:port/database"
     parts = urlsplit(url)
     if parts.password is not None:
         raise OpenPassword
     try:
-        port = parts.port or PORTS[dialect]
+        port = parts.port or dialect.port
     except ValueError:
         raise ValueError(form) from None
     if not parts.hostname or parts.fragment:
         raise ValueError(form)
     if not parts.username:
-        raise ValueError("must name the user, as in mysql://user@host/database")
+        raise ValueError(f"must name the user, as in {dialect.example_url}")
     parameters, tls = _read_parameters(parts.query)
     return Place(
         dialect=dialect,
@@ -142,13 +186,15 @@ def choose_tls(first: Tls, second: Tls) -> Tls:
 
 
 class Access(msgspec.Struct, frozen=True, kw_only=True):
-    """How to connect to a server. `timeout`: seconds that one statement may take.
+    """How to connect to a database. `timeout`: seconds that one statement may take.
 
-    `address`: the host's address, if `[network]` has checked it. `target`: names the tables that a sink writes.
+    `address`: the host's address, if `[network]` has checked it. `file`: where `place.path` is on this machine.
+    `target`: names the tables that a sink writes. Without a target, a file is neither created nor changed.
     """
 
     place: Place
     address: str = ""
+    file: Path = Path()
     password: str = ""
     tls: Tls = "auto"
     timeout: float = 600.0
@@ -156,6 +202,10 @@ class Access(msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "tls", choose_tls(self.tls, self.place.tls))
+
+    def create_database(self) -> Database:
+        """Create a connection that is not open yet."""
+        return self.place.dialect.create_database(self)
 
 
 class _NamedContext(ssl.SSLContext):

@@ -6,7 +6,6 @@ from typing import Any, cast
 
 from node.config.stores import StoreConfig
 from node.services.mirrors.rows import COLUMNS, RUNS, TASKS, Row, Values
-from plugins.sql.connection import server
 from plugins.sql.database import VALUE, Table
 from plugins.sql.url import Access, Tls, parse
 
@@ -17,9 +16,9 @@ class SqlStore:
     tables: Sequence[str] = (TASKS, RUNS)
 
     def __init__(self, config: StoreConfig) -> None:
-        self._db = server(
-            Access(place=parse(config.url), password=config.password() or "", tls=cast("Tls", config.tls))
-        )
+        self._db = Access(
+            place=parse(config.url), password=config.password() or "", tls=cast("Tls", config.tls)
+        ).create_database()
         self._described: dict[str, Table] = {}
 
     async def open(self) -> None:

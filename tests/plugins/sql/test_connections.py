@@ -12,7 +12,6 @@ import pytest
 from collect_node.plugin import Batch, Retryable, RunSummary, SinkContext
 from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import plugin_context
-from plugins.sql.connection import server as create_database
 from plugins.sql.sink import SqlSink
 from plugins.sql.url import Access, parse
 from tests.plugins.databases import Base
@@ -137,7 +136,7 @@ async def test_a_lock_wait_spares_the_sessions_of_other_tasks(
     base = Base(postgresql)
     base.run("CREATE TABLE t (id int)")
     async with contextlib.AsyncExitStack() as stack:
-        others = [create_database(Access(place=parse(base.url), target=name)) for name in ("", ".other")]
+        others = [Access(place=parse(base.url), target=name).create_database() for name in ("", ".other")]
         for db in others:
             stack.push_async_callback((await db.connect()).close)
             await db.begin(read_only=False)
@@ -157,7 +156,7 @@ async def test_a_large_commit_is_sent_in_short_statements(postgresql: str) -> No
     base = Base(postgresql)
     base.run("CREATE TABLE t (id int, v text, sent timestamptz DEFAULT statement_timestamp())")
     records = [{"id": n, "v": 'a\n"\\.\n' * 10_000} for n in range(40)]
-    db = await create_database(Access(place=parse(base.url))).connect()
+    db = await Access(place=parse(base.url)).create_database().connect()
     await db.insert(None, "t", {name: [record[name] for record in records] for name in ("id", "v")})
     await db.close()
     assert base.rows("SELECT id, v FROM t ORDER BY id") == records
@@ -201,7 +200,7 @@ def test_a_url_chooses_the_encryption(query: str, option: Any, tls: str) -> None
 
 @pytest.mark.parametrize(("mode", "encrypted"), [("REQUIRED", True), ("DISABLED", False)])
 async def test_the_server_sees_the_encryption_of_the_url(mysql8: str, mode: str, encrypted: bool) -> None:
-    db = await create_database(Access(place=parse(f"{mysql8}/?ssl-mode={mode}"))).connect()
+    db = await Access(place=parse(f"{mysql8}/?ssl-mode={mode}")).create_database().connect()
     [[_, cipher]] = await db.rows("SHOW SESSION STATUS LIKE 'Ssl_cipher'")
     await db.close()
     assert bool(cipher) == encrypted

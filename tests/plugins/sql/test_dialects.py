@@ -1,0 +1,78 @@
+"""An SQL dialect is one file and one entry point."""
+
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from plugins.sql.source import SqlSource
+from plugins.sql.url import load_dialects, parse
+from tests.plugins.sample_data import collected
+
+MODULE = """
+from plugins.sql.sqlite import Sqlite
+from plugins.sql.url import Dialect
+
+class Acme(Sqlite):
+    name = "Acme"
+
+def create(access):
+    return Acme(access.file, access.place.path, access.timeout, writes=bool(access.target))
+
+FILE = Dialect(schemes=("acme",), create_database=create)
+SERVER = Dialect(schemes=("acmed", "postgres"), port=4711, create_database=create)
+"""
+POINTS = """
+[collect_node.sql_dialects]
+acme = acme_sql:FILE
+acmed = acme_sql:SERVER
+absent = acme_missing:DIALECT
+wrong = acme_sql:Acme
+"""
+
+
+@pytest.fixture
+def acme(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Install a package with two dialects that work and two that do not."""
+    metadata = tmp_path / "site" / "acme_sql-1.dist-info"
+    metadata.mkdir(parents=True)
+    (metadata / "METADATA").write_text("Name: acme-sql\nVersion: 1\n")
+    (metadata / "entry_points.txt").write_text(POINTS)
+    (metadata.parent / "acme_sql.py").write_text(MODULE)
+    monkeypatch.syspath_prepend(metadata.parent)
+    load_dialects.cache_clear()
+    yield
+    load_dialects.cache_clear()
+    sys.modules.pop("acme_sql", None)
+
+
+@pytest.mark.usefixtures("acme")
+def test_a_third_party_dialect_adds_its_schemes_and_port() -> None:
+    assert parse("acmed://user@host/shop").port == 4711
+    assert parse("postgres://user@host/shop").port == 5432, "it cannot take over one of our schemes"
+    with pytest.raises(ValueError, match="sqlite:, acme: or acmed://"):
+        parse("oracle://user@host/shop")
+
+
+@pytest.mark.usefixtures("acme")
+async def test_the_source_reads_through_a_third_party_dialect(tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as db:
+        db.executescript("CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
+    options = SqlSource.Options(url="acme:shop.db", table="t")
+    assert (await collected(SqlSource, options, tmp_path))[1] == [{"id": 1}, {"id": 2}]
+
+
+def test_checking_options_imports_no_driver() -> None:
+    code = """
+import sys
+from plugins.sql.changes import MysqlChangesOptions
+from plugins.sql.sink import SqlSinkOptions
+MysqlChangesOptions(url="mysql://user@host/shop", table="t")
+SqlSinkOptions(url="postgresql://user@host/shop", table="t")
+assert not {"asyncmy", "asyncpg"} & sys.modules.keys()
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
