@@ -7,5 +7,5 @@ around them.
 If its node dies, it switches to another member, whose address it learned from the cluster. The header shows the age of
 the data on the screen.
 
-May import: collect_node.client.client, collect_node.schema, rich.
+May import: collect_node, rich.
 """

@@ -7,7 +7,7 @@ import sys
 
 import msgspec
 
-from tui.meshes import Mesh
+from tui.watcher import Mesh
 
 
 def main() -> int:

@@ -38,7 +38,7 @@ class Quit(NamedTuple):
 
 
 def press(looking: Looking, key: str, snapshot: Snapshot) -> tuple[Looking, Quit | Control | None]:
-    """`key`: one character, or the name of a key as in `tui.terminal`. Keys without a meaning do nothing."""
+    """`key`: one character, or the name of a key as in `tui.app`. Keys without a meaning do nothing."""
     looking = replace(looking, message="")
     if looking.asking is not None:
         return _confirm(looking, key)

@@ -5,10 +5,6 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from collect_node import Client
-from collect_node.schema.access import Tenant
-from collect_node.schema.alerts import AlertStatus
-from collect_node.schema.cluster import Diagnosis
-from collect_node.schema.tasks import FailureSummary, LogEntry
 
 
 async def _why(client: Client, ref: str) -> list[str]:
@@ -24,7 +20,7 @@ async def _log(client: Client, ref: str) -> list[str]:
     lines = [
         f"{error.at}  {error.step} {error.shard}: {error.reason}" for error in await client.list_errors(ref)
     ]
-    entries = await client.request("GET", f"/v1/tasks/{ref}/log", list[LogEntry])
+    entries = await client.get_task_log(ref)
     return sorted([*lines, *(f"{entry.at}  {entry.text}" for entry in entries)], reverse=True)
 
 
@@ -33,7 +29,7 @@ async def _spec(client: Client, ref: str) -> list[str]:
 
 
 async def _failures(client: Client, _: str) -> list[str]:
-    groups = (await client.request("GET", "/v1/failures", FailureSummary)).groups
+    groups = (await client.summarize_failures()).groups
     return [
         f"{len(group.tasks):>5,}  {group.cause}  [{' '.join(list(group.tasks.values())[:3])}]"
         for group in groups
@@ -41,7 +37,7 @@ async def _failures(client: Client, _: str) -> list[str]:
 
 
 async def _doctor(client: Client, _: str) -> list[str]:
-    found = await client.request("GET", "/v1/doctor", list[Diagnosis])
+    found = await client.diagnose_nodes()
     return [
         f"{each.state:<8} {each.check:<13} {'; '.join(filter(None, (each.what, each.remedy)))}"
         for each in found
@@ -49,13 +45,13 @@ async def _doctor(client: Client, _: str) -> list[str]:
 
 
 async def _alerts(client: Client, _: str) -> list[str]:
-    found = await client.request("GET", "/v1/alerts", list[AlertStatus])
+    found = await client.list_alerts()
     return [f"{each.id}  {'silenced' if each.silenced else each.state:<8}  {each.summary}" for each in found]
 
 
 async def _tenants(client: Client, _: str) -> list[str]:
     lines = []
-    for tenant in await client.request("GET", "/v1/tenants", list[Tenant]):
+    for tenant in await client.list_tenants():
         lines.append(f"{tenant.name}  weight {tenant.policy.weight:g}  {tenant.held or ''}")
         for quota, used in tenant.used.items():
             limit = getattr(tenant.policy, quota, None)

@@ -1,9 +1,11 @@
-"""Fetches the state of the mesh over HTTP, and follows its events. Keeps the last state if a node dies."""
+"""Fetches the state of each mesh over HTTP, and follows its events. Keeps the last state if a node dies."""
 
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from time import monotonic
 from typing import Any
 
 import msgspec
@@ -129,7 +131,8 @@ class Watcher:
         if not text:
             task = await self.client.control_task(ref, action)
             return f"{task.name or task.id}: {'deleted' if action == 'delete' else task.state}"
-        value = None if text == "none" else int(text) if text.isdecimal() else text
+        number_or_text = int(text) if text.isdecimal() else text
+        value = None if text == "none" else number_or_text
         task = await self.client.update_task(ref, {"limits": {key: value}} if key == "rate" else {key: value})
         return f"{task.name or task.id}: {action}"
 
@@ -144,3 +147,21 @@ class Watcher:
             except (Unreachable, ProblemError):
                 pass
             await asyncio.sleep(RETRY)
+
+
+class Mesh(msgspec.Struct, frozen=True):
+    """`urls`: nodes to try, in this order. `token`: the bearer token, if any."""
+
+    name: str
+    urls: tuple[str, ...]
+    token: str | None = None
+
+
+@asynccontextmanager
+async def watchers(meshes: Sequence[Mesh]) -> AsyncIterator[list[Watcher]]:
+    """One watcher per mesh, in the same order."""
+    async with AsyncExitStack() as stack:
+        yield [
+            Watcher(await stack.enter_async_context(Client(mesh.urls, mesh.token)), monotonic, mesh.name)
+            for mesh in meshes
+        ]

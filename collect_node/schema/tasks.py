@@ -12,7 +12,6 @@ NO_NODE = "no node can run it"
 """How the `reason` of a task begins while every node lacks something that the task needs."""
 QUARANTINED = "quarantined"
 """Begins the reason of a task that was paused because it kept hanging or crashing its worker."""
-SHARD_STATES = ("pending", "leased", "running", "succeeded", "failed", "cancelled")
 
 
 class RecordCounts(msgspec.Struct):

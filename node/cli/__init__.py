@@ -1,8 +1,7 @@
 """The command line: `collect`, which controls a mesh through any node, and the flags of `collect-node`.
 
-A command calls the HTTP API through `collect_node.client`. Its docstring is its help text. `COMMANDS` in `app` names
-the file
-of each command. These files serve several commands:
+A command calls the HTTP API through `collect_node.Client`. Its docstring is its help text. `COMMANDS` in `app` names
+the file of each command. These files serve several commands:
 
     app             the list of commands; runs one and returns its exit code
     session         options that all commands share, and the call to a node

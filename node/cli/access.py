@@ -5,6 +5,7 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
+from collect_node import Client
 from collect_node.schema.access import AccessToken, Role
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Output, call
@@ -53,7 +54,7 @@ def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> in
 
         collect access list
     """
-    found = call(endpoint, lambda client: client.list_access_tokens())
+    found = call(endpoint, Client.list_access_tokens)
     emit(found, [_row(token) for token in found], output)
     return 0
 

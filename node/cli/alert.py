@@ -1,18 +1,16 @@
 """The commands for alerts: list, raise, acknowledge and silence them, and test a receiver."""
 
 from datetime import datetime
-from typing import Annotated, Any, TypeVar
-from urllib.parse import quote
+from typing import Annotated, Any
 
 import msgspec
 from cyclopts import Parameter
 
-from collect_node.schema.alerts import AlertStatus, ReceiverTest, Severity, Silence
+from collect_node import Client
+from collect_node.schema.alerts import AlertStatus, Severity, Silence
 from node.cli.failures import FAILED, OK, USAGE, Failure, clean
 from node.cli.output import emit, facts
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
-
-T = TypeVar("T")
 
 Id = Annotated[str, Parameter(name="id", help="The alert; `collect alert list` shows the ids.")]
 For = Annotated[str, Parameter(name="--for", help='How long, such as "2h".')]
@@ -28,9 +26,8 @@ def list_alerts(*, resolved: Flag = False, output: Output = "table", endpoint: E
     Args:
         resolved: Also list the alerts that were resolved in the last day.
     """
-    found = _ask(endpoint, "GET /v1/alerts", list[AlertStatus])
-    found = [alert for alert in found if resolved or alert.state != "resolved"]
-    emit(found, [_row(alert) for alert in found], output)
+    alerts = [alert for alert in call(endpoint, Client.list_alerts) if resolved or alert.state != "resolved"]
+    emit(alerts, [_row(alert) for alert in alerts], output)
     return OK
 
 
@@ -41,7 +38,7 @@ def show(alert: Id, /, *, endpoint: Endpoint = DEFAULT) -> int:
 
         collect alert show 3f2a9c01b7de
     """
-    found = {each.id: each for each in _ask(endpoint, "GET /v1/alerts", list[AlertStatus])}.get(alert)
+    found = {each.id: each for each in call(endpoint, Client.list_alerts)}.get(alert)
     if found is None:
         raise Failure(f"there is no alert {alert!r}; `collect alert list` shows their ids", FAILED)
     sent = {
@@ -75,8 +72,8 @@ def send(
         severity: A receiver may take only critical alerts.
         tenant: The tenant that it is about. By default the whole mesh.
     """
-    made = _ask(
-        endpoint, "POST /v1/alerts", AlertStatus, text=text, severity=severity, tenant=tenant, expires=lasts
+    made = call(
+        endpoint, lambda client: client.send_alert(text, severity=severity, tenant=tenant, expires=lasts)
     )
     emit(made, [_row(made)], output)
     return OK
@@ -89,7 +86,7 @@ def acknowledge(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = 
 
         collect alert ack 3f2a9c01b7de
     """
-    changed = _ask(endpoint, f"POST /v1/alerts/{quote(alert, safe='')}/acknowledge", AlertStatus)
+    changed = call(endpoint, lambda client: client.acknowledge_alert(alert))
     emit(changed, [_row(changed)], output)
     return OK
 
@@ -101,7 +98,7 @@ def resolve(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFA
 
         collect alert resolve 3f2a9c01b7de
     """
-    changed = _ask(endpoint, f"POST /v1/alerts/{quote(alert, safe='')}/resolve", AlertStatus)
+    changed = call(endpoint, lambda client: client.resolve_alert(alert))
     emit(changed, [_row(changed)], output)
     return OK
 
@@ -129,7 +126,7 @@ def normal(
     """
     call(
         endpoint,
-        lambda client: client.control_task(task, "normal", {"run": run, "undo": undo}, tenant=tenant),
+        lambda client: client.mark_run_normal(task, run=run, undo=undo, tenant=tenant),
     )
     print(clean(f"the run of {task} counts as {'unusual again' if undo else 'normal'}"))
     return OK
@@ -165,7 +162,7 @@ def silence(
     matchers = {"alert": alert, "rule": rule, "tasks": tasks, "tenant": tenant}
     if not (everything or any(matchers.values())):
         raise Failure("say what to silence: the id of an alert, --rule, --tasks, --tenant, or --all", USAGE)
-    made = _ask(endpoint, "POST /v1/silences", Silence, expires=lasts, reason=reason, **matchers)
+    made = call(endpoint, lambda client: client.create_silence(lasts, reason=reason, **matchers))
     emit(made, [_silence_row(made)], output)
     return OK
 
@@ -177,7 +174,7 @@ def silences(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
 
         collect alert silences
     """
-    found = _ask(endpoint, "GET /v1/silences", list[Silence])
+    found = call(endpoint, Client.list_silences)
     emit(found, [_silence_row(each) for each in found], output)
     return OK
 
@@ -194,9 +191,8 @@ def unsilence(
 
         collect alert unsilence 81c0d2e95a47
     """
-    print(
-        f"the silence {_ask(endpoint, 'DELETE /v1/silences/' + quote(name, safe=''), Silence).id} has ended"
-    )
+    ended = call(endpoint, lambda client: client.end_silence(name))
+    print(f"the silence {ended.id} has ended")
     return OK
 
 
@@ -210,17 +206,11 @@ def try_receiver(receiver: str, /, *, endpoint: Endpoint = DEFAULT) -> int:
     Args:
         receiver: The NAME in the setting alerts.receivers.NAME.
     """
-    result = _ask(endpoint, f"POST /v1/alerts/receivers/{quote(receiver, safe='')}/test", ReceiverTest)
+    result = call(endpoint, lambda client: client.test_receiver(receiver))
     if result.error:
         raise Failure(clean(f"node {result.node} could not send to {receiver}: {result.error}"), FAILED)
     print(clean(f"{receiver} took a test message from node {result.node}"))
     return OK
-
-
-def _ask(endpoint: Endpoint, operation: str, shape: type[T], **body: Any) -> T:
-    method, path = operation.split()
-    sent = msgspec.json.encode(body) if body else b""
-    return call(endpoint, lambda client: client.request(method, path, shape, body=sent))
 
 
 def _row(alert: AlertStatus) -> dict[str, Any]:

@@ -1,18 +1,15 @@
 """`collect audit`: who did what through the API."""
 
 import sys
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from cyclopts import Parameter
 
+from collect_node import Client
 from collect_node.schema.access import AuditEntry, AuditPage
-from node.cli.failures import FAILED, OK, PARTLY
-from node.cli.output import emit
-from node.cli.plan import change_lines
+from node.cli.failures import OK, PARTLY, choose_exit_code
+from node.cli.output import change_lines, emit
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
-
-if TYPE_CHECKING:
-    from collect_node import Client
 
 PAGE = 1000
 
@@ -61,7 +58,7 @@ def audit(
     return PARTLY if found.missing else OK
 
 
-async def _read(client: "Client", filters: dict[str, Any], limit: int) -> AuditPage:
+async def _read(client: Client, filters: dict[str, Any], limit: int) -> AuditPage:
     """Page back in time. A page may end within a millisecond, so the next page replaces the entries of that instant."""
     found = page = await client.read_audit_log(**filters, limit=min(limit, PAGE))
     while (
@@ -91,11 +88,11 @@ def _row(entry: AuditEntry) -> dict[str, Any]:
 
 def _verify(output: Output, endpoint: Endpoint) -> int:
     """Exit code 1: a log was changed. 3: a node did not answer."""
-    found = call(endpoint, lambda client: client.check_audit_logs())
+    found = call(endpoint, Client.check_audit_logs)
     rows = [
         {"node": each.node, "entries": each.entries, "result": "sound" if each.sound else each.reason}
         for each in found
     ]
     emit(found, rows, output)
     states = {each.sound for each in found}
-    return FAILED if False in states else PARTLY if None in states else OK
+    return choose_exit_code(failed=False in states, partly=None in states)

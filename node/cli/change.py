@@ -1,24 +1,21 @@
 """The commands that change what a task does: set, apply."""
 
 import sys
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
-import msgspec
 from cyclopts import Parameter
 
+from collect_node import Client, ProblemError
 from collect_node.schema.spec import Limits, Retry
 from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.control import Yes
 from node.cli.failures import OK, USAGE, Failure, clean, refusal, refusal_code
-from node.cli.plan import change_lines
-from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, confirm, exit_code
+from node.cli.output import change_lines
+from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, confirm, exit_code, parse_value
 from node.cli.spec_files import read_specs
 from node.problems import invalid
 from node.spec.problems import InvalidSpec, differences
 from node.spec.sinks import split_sinks
-
-if TYPE_CHECKING:
-    from collect_node import Client
 
 SECTIONS = {
     "priority": None,
@@ -48,7 +45,7 @@ def set_fields(
     """
     wanted = _wanted(changes)
 
-    async def work(client: "Client") -> list[tuple[Task, Task]]:
+    async def work(client: Client) -> list[tuple[Task, Task]]:
         tasks = await client.find_tasks(ref, tenant=tenant)
         return [(before, await client.update_task(before.id, wanted)) for before in tasks]
 
@@ -84,7 +81,7 @@ def apply(
         print("\n".join(losses))
         confirm("forget cursor and coverage, and let the next run replace all that was collected?")
 
-    async def work(client: "Client") -> list[Failure]:
+    async def work(client: Client) -> list[Failure]:
         refused = await _apply(client, tasks)
         for label, spec in specs:
             if "sinks" in spec:
@@ -106,10 +103,8 @@ def tasks_of(label: str, spec: dict[str, Any]) -> list[tuple[str, dict[str, Any]
     return [(f"{label}: {task['name']}" if "sinks" in spec else label, task) for task in tasks]
 
 
-async def _losses(client: "Client", specs: list[tuple[str, dict[str, Any]]]) -> list[str]:
+async def _losses(client: Client, specs: list[tuple[str, dict[str, Any]]]) -> list[str]:
     """The changes of the tasks that would lose a cursor or a coverage."""
-    from collect_node import ProblemError
-
     lines = []
     for _, spec in specs:
         try:
@@ -123,7 +118,7 @@ async def _losses(client: "Client", specs: list[tuple[str, dict[str, Any]]]) -> 
     return lines
 
 
-async def _tell_left(client: "Client", label: str, spec: dict[str, Any]) -> None:
+async def _tell_left(client: Client, label: str, spec: dict[str, Any]) -> None:
     """Warn about sinks that are no longer in the file. Their tasks keep running."""
     page = await client.list_tasks(name=f"{spec['name']}.*", tenant=spec.get("tenant", "default"))
     for task in page.items:
@@ -140,23 +135,16 @@ def _wanted(changes: tuple[str, ...]) -> dict[str, Any]:
         if key not in SECTIONS or not value:
             raise Failure(f"{change!r}: write key=value, with one of the keys {', '.join(SECTIONS)}", USAGE)
         section = SECTIONS[key]
-        (found if section is None else found.setdefault(section, {}))[key] = _value(value)
+        (found if section is None else found.setdefault(section, {}))[key] = (
+            None if value == "none" else parse_value(value)
+        )
     if not found:
         raise Failure("name at least one change, such as: collect set weather priority=9", USAGE)
     return found
 
 
-def _value(text: str) -> Any:
-    try:
-        return None if text == "none" else msgspec.json.decode(text)
-    except msgspec.DecodeError:
-        return text
-
-
-async def _apply(client: "Client", specs: list[tuple[str, dict[str, Any]]]) -> list[Failure]:
+async def _apply(client: Client, specs: list[tuple[str, dict[str, Any]]]) -> list[Failure]:
     """Returns the refusals."""
-    from collect_node import ProblemError
-
     refused: list[Failure] = []
     for label, spec in specs:
         try:
@@ -171,7 +159,7 @@ async def _apply(client: "Client", specs: list[tuple[str, dict[str, Any]]]) -> l
     return refused
 
 
-async def known(client: "Client", spec: dict[str, Any]) -> Task | None:
+async def known(client: Client, spec: dict[str, Any]) -> Task | None:
     """The task that the file describes, if it exists."""
     page = await client.list_tasks(name=spec["name"], tenant=spec.get("tenant", "default"))
     return next((task for task in page.items if task.name == spec["name"]), None)

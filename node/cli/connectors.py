@@ -77,14 +77,11 @@ def list_connectors(*, config: ConfigFile = None, data_dir: DataDir = None, outp
     settings = _load(config, data_dir)
     folder, found = environments(settings), executables(settings)
     names = {link.name for link in folder.glob("[!.]*")} | settings.exec.programs.keys()
+    states = dict.fromkeys(settings.exec.programs, "not installed") | dict.fromkeys(found, "ready")
     rows = [
         {
             "name": name,
-            "state": "ready"
-            if name in found
-            else "not installed"
-            if name in settings.exec.programs
-            else "not allowed",
+            "state": states.get(name, "not allowed"),
             "packages": _versions(folder / name),
             "file": found.get(name),
         }

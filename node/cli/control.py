@@ -8,20 +8,18 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from cyclopts import Parameter
 
+from collect_node import Client, ProblemError
 from collect_node.schema.tasks import Task, is_selected
 from node.cli.failures import FAILED, OK, USAGE, Failure, problem_text, refusal_code
 from node.cli.output import Format, table
 from node.cli.session import DEFAULT, Endpoint, Flag, Ids, Many, Output, call, confirm, exit_code, seconds_of
 from node.cli.show import Ending, emit_tasks, task_line
 from state.portions import in_portions
-
-if TYPE_CHECKING:
-    from collect_node import Client
 
 CONFLICT = 409
 """The status of a refusal that is due to the state of the task."""
@@ -216,9 +214,7 @@ def _act(ids: tuple[str, ...], selection: Selection, request: Request) -> int:
 def _each(ids: tuple[str, ...], request: Request) -> int:
     """Send one request per id. A refusal is reported and does not stop the others."""
 
-    async def work(client: "Client") -> tuple[list[Task], list[str]]:
-        from collect_node import ProblemError
-
+    async def work(client: Client) -> tuple[list[Task], list[str]]:
         done: list[Task] = []
         refused: list[str] = []
         for ref in ids:
@@ -238,10 +234,8 @@ def _each(ids: tuple[str, ...], request: Request) -> int:
     return exit_code(refused, len(ids))
 
 
-async def _apply(client: "Client", ref: str, request: Request) -> list[Task]:
+async def _apply(client: Client, ref: str, request: Request) -> list[Task]:
     """If a task has `sinks`, sinks in another state are left alone. So a retry affects only failed sinks."""
-    from collect_node import ProblemError
-
     done: dict[str, Task] = {}
     refused: ProblemError | None = None
     for task in await client.find_tasks(ref, tenant=request.tenant):

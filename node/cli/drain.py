@@ -4,24 +4,15 @@ import asyncio
 import os
 import sys
 from time import monotonic
-from typing import TYPE_CHECKING, Annotated, Protocol
+from typing import Annotated
 
 from cyclopts import Parameter
 
+from collect_node import Client
 from collect_node.schema.cluster import DrainProgress, Node
 from node.cli.failures import OK, USAGE, Failure, clean
 from node.cli.session import DEFAULT, Endpoint, Flag, call
 from node.cli.watch import PATIENCE, POLL, QUIET
-
-if TYPE_CHECKING:
-    from collect_node import Client
-
-
-class Display(Protocol):
-    """Shows the progress of a drain."""
-
-    def update(self, name: str, drain: DrainProgress) -> None: ...
-    def close(self) -> None: ...
 
 
 def drain(
@@ -61,13 +52,13 @@ def drain(
     return call(endpoint, lambda client: _drain(client, ref, wait=wait))
 
 
-async def _drain(client: "Client", ref: str, *, wait: bool) -> int:
+async def _drain(client: Client, ref: str, *, wait: bool) -> int:
     node = await client.drain_node(ref)
     if not wait:
         print(f"node {clean(node.name)} is being drained; run `collect cluster` to see its progress")
         return OK
     live = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
-    display: Display = Bar() if live else Lines()
+    display = Bar() if live else Lines()
     try:
         node = await _follow(client, node, display)
     finally:
@@ -76,7 +67,7 @@ async def _drain(client: "Client", ref: str, *, wait: bool) -> int:
     return OK
 
 
-async def _follow(client: "Client", node: Node, display: Display) -> Node:
+async def _follow(client: Client, node: Node, display: "Bar | Lines") -> Node:
     """Wait until the node is empty. Raises Failure if the node disappears or the drain is cancelled."""
     last_answer = monotonic()
     while node.drain is None or not node.drain.done:
@@ -118,8 +109,8 @@ def line(drain: DrainProgress) -> str:
     parts = [
         f"{drain.slots:,} slots to hand over",
         f"{drain.copies:,} of {drain.total:,} copies not yet on other nodes",
+        f"{drain.running:,} jobs running",
     ]
-    parts.append(f"{drain.running:,} jobs running")
     if drain.voting:
         parts.append("locks still count it as a voter")
     if drain.waits_for:

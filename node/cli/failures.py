@@ -17,6 +17,13 @@ class Failure(Exception):
         self.code = code
 
 
+def choose_exit_code(*, failed: bool, partly: bool) -> int:
+    """Return the exit code for the worse of the two conditions that holds, or OK."""
+    if failed:
+        return FAILED
+    return PARTLY if partly else OK
+
+
 def refusal_code(problem: Problem) -> int:
     """The exit code for a refused request: an invalid value is wrong usage, whoever finds it."""
     return USAGE if problem.status in (400, 422) else FAILED
@@ -59,11 +66,7 @@ def clean(text: str) -> str:
 
 
 def _allowed(value: Any) -> str:
-    return (
-        ", ".join(v if isinstance(v, str) else _json(v) for v in value)
-        if isinstance(value, list)
-        else _text(value)
-    )
+    return ", ".join(map(_text, value)) if isinstance(value, list) else _text(value)
 
 
 def _text(value: Any) -> str:

@@ -1,23 +1,23 @@
-"""`collect login` and `collect logout`. The browser brings the code back to a port on loopback (RFC 8252)."""
+"""The commands that use the browser: login, logout and open.
+
+After a sign-in, the browser brings the code back to a port on loopback (RFC 8252).
+"""
 
 import asyncio
+import html
+import os
 import socket
 import sys
+import webbrowser
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
-import msgspec
-
-from collect_node.client.tokens import get_login_file
-from collect_node.schema.access import CreatedAccessToken, LoginCode, LoginStart
+from collect_node import Client
+from collect_node.client.tokens import get_login_file, get_token_folder
+from collect_node.schema.access import CreatedAccessToken, LoginCode
 from node.cli.contexts import target
 from node.cli.failures import OK, Failure, clean
-from node.cli.page import show
 from node.cli.session import DEFAULT, Endpoint, call
 from state.storage.durable import replace_file
-
-if TYPE_CHECKING:
-    from collect_node import Client
 
 WAIT = 300.0
 """Seconds that the user has to sign in."""
@@ -65,9 +65,9 @@ def logout(*, endpoint: Endpoint = DEFAULT) -> int:
     return OK
 
 
-async def _sign_in(client: "Client", listener: socket.socket) -> CreatedAccessToken:
+async def _sign_in(client: Client, listener: socket.socket) -> CreatedAccessToken:
     back = f"http://127.0.0.1:{listener.getsockname()[1]}/"
-    start = await client.request("GET", "/v1/login/start", LoginStart, query={"redirect_uri": back})
+    start = await client.start_login(back)
     print(f"sign in at {clean(start.url)}", file=sys.stderr)
     show(start.url)
     answer = await _redirected(listener, start.state)
@@ -75,8 +75,9 @@ async def _sign_in(client: "Client", listener: socket.socket) -> CreatedAccessTo
         raise Failure(
             clean(f"the provider refused: {answer.get('error_description') or answer.get('error')}")
         )
-    body = msgspec.json.encode(LoginCode(code=answer["code"], verifier=start.verifier, redirect_uri=back))
-    return await client.request("POST", "/v1/login", CreatedAccessToken, body=body)
+    return await client.finish_login(
+        LoginCode(code=answer["code"], verifier=start.verifier, redirect_uri=back)
+    )
 
 
 async def _redirected(listener: socket.socket, state: str) -> Mapping[str, str]:
@@ -100,3 +101,33 @@ async def _redirected(listener: socket.socket, state: str) -> Mapping[str, str]:
         raise Failure(f"nobody signed in within {WAIT:g} s; run `collect login` again") from None
     finally:
         await runner.cleanup()
+
+
+def open_page(*, endpoint: Endpoint = DEFAULT) -> int:
+    """Open the web page of the mesh in your browser, signed in.
+
+    It also prints the link, in case the browser does not open. The link works once, within two minutes.
+
+    For example:
+
+        collect open
+    """
+    link = call(endpoint, _link)
+    print(link)
+    show(link)
+    return OK
+
+
+async def _link(client: Client) -> str:
+    code = await client.create_session_code()
+    return f"{client.url}/#code={code.code}"
+
+
+def show(link: str) -> None:
+    """Open the link via a file that only this user can read, because other users can see a browser's arguments."""
+    if sys.platform == "linux" and not (os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")):
+        return
+    file = get_token_folder() / "open.html"
+    file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    replace_file(file, f'<meta http-equiv="refresh" content="0;url={html.escape(link)}">'.encode())
+    webbrowser.open(file.as_uri())

@@ -1,17 +1,16 @@
-"""The commands between two meshes: move a task with its history, and compare their tasks."""
+"""The commands that take tasks and records out of a mesh: move, compare and export."""
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+import os
+from pathlib import Path
+from typing import Any
 
-from collect_node.schema.backup import ImportRequest, TaskHistory
+from collect_node import Client
+from collect_node.schema.backup import ImportRequest
 from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.failures import FAILED, OK, USAGE, Failure, clean
 from node.cli.output import emit
-from node.cli.restore import import_tasks
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, Ref, Tenant, call
-
-if TYPE_CHECKING:
-    from collect_node import Client
 
 POLL, STOP_WITHIN = 0.2, 120.0
 """Seconds between checks of a paused task, and seconds that its shards have to stop."""
@@ -42,7 +41,7 @@ def move(
 
 
 def _nodes(endpoint: Endpoint) -> set[str]:
-    return {node.id for node in call(endpoint, lambda client: client.get_cluster()).nodes}
+    return {node.id for node in call(endpoint, Client.get_cluster).nodes}
 
 
 def _move(task: Task, source: Endpoint, target: Endpoint) -> str:
@@ -59,7 +58,7 @@ def _move(task: Task, source: Endpoint, target: Endpoint) -> str:
     return f"moved to {target.context}, {moved.state}"
 
 
-async def _stop(client: "Client", task: Task) -> bool:
+async def _stop(client: Client, task: Task) -> bool:
     """Wait until no shard runs. Returns whether the task had to be paused for that."""
     active = (await client.get_task(task.id)).state not in (*TERMINAL, "paused")
     if active:
@@ -73,9 +72,9 @@ async def _stop(client: "Client", task: Task) -> bool:
 
 
 def _copy(task: Task, source: Endpoint, target: Endpoint, *, plan: bool) -> None:
-    history = call(source, lambda client: client.request("GET", f"/v1/tasks/{task.id}/history", TaskHistory))
+    history = call(source, lambda client: client.get_task_history(task.id))
     (answer,) = call(
-        target, lambda client: import_tasks(client, ImportRequest([history], plan=plan, check=True))
+        target, lambda client: client.import_tasks(ImportRequest([history], plan=plan, check=True))
     )
     if answer.result in ("differs", "refused"):
         reason = (
@@ -127,7 +126,7 @@ def compare(
     return FAILED if rows else OK
 
 
-async def _described(client: "Client", name: str | None, tenant: str | None) -> dict[tuple[str, str], Any]:
+async def _described(client: Client, name: str | None, tenant: str | None) -> dict[tuple[str, str], Any]:
     """(tenant, name) -> what is compared."""
     found = {}
     async for task in client.iter_tasks(name=name or "?*", tenant=tenant):
@@ -136,3 +135,37 @@ async def _described(client: "Client", name: str | None, tenant: str | None) -> 
             progress = {"state": task.state, "cursor": coverage.cursor, "covered": coverage.covered}
             found[task.tenant, task.name] = task.spec | progress
     return found
+
+
+def export(
+    ref: Ref,
+    file: Path,
+    /,
+    *,
+    force: Flag = False,
+    tenant: Tenant = None,
+    endpoint: Endpoint = DEFAULT,
+) -> int:
+    """Write the published rows of a task to one file, in the format of its sink.
+
+    For example:
+
+        collect export weather weather.jsonl
+
+    Args:
+        file: The file to write. It appears when it is complete.
+        force: Replace the file if it exists.
+    """
+    if file.exists() and not force:
+        raise Failure(f"{file} exists; add --force to replace it", USAGE)
+    part = file.with_name(f".{file.name}.{os.getpid()}.part")
+    try:
+        call(endpoint, lambda client: client.export_records(ref, part, tenant=tenant))
+        size = part.stat().st_size
+        part.replace(file)
+    except OSError as error:
+        raise Failure(f"{file}: cannot be written: {error.strerror}") from None
+    finally:
+        part.unlink(missing_ok=True)
+    print(f"{file}: {size:,} bytes")
+    return OK

@@ -75,6 +75,18 @@ def facts(pairs: Mapping[str, Any], *, colour: bool = False) -> str:
     return "\n".join(f"{name:<{width}}  {_paint(text, text, colour)}" for name, text in shown.items())
 
 
+def change_lines(changes: dict[str, tuple[Any, Any]]) -> list[str]:
+    """`key: before -> after` for each field that differs."""
+    return [
+        clean(f"{pointer[1:].replace('/', '.')}: {_format_change(old)} -> {_format_change(new)}")
+        for pointer, (old, new) in changes.items()
+    ]
+
+
+def _format_change(value: Any) -> str:
+    return "(default)" if value is None else msgspec.json.encode(value).decode()
+
+
 def csv_text(rows: Sequence[Mapping[str, Any]]) -> str:
     if not rows:
         return ""

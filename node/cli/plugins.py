@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
+from collect_node import Client
 from node.cli.failures import OK, USAGE, Failure
 from node.cli.output import emit, facts
 from node.cli.session import DEFAULT, Endpoint, Output, call
@@ -26,7 +27,7 @@ def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> i
 
         collect plugins
     """
-    found = call(endpoint, lambda client: client.list_plugins())
+    found = call(endpoint, Client.list_plugins)
     rows = [
         {"kind": p["kind"], "name": p["name"], "version": p["version"], "options": _options(p)} for p in found
     ]

@@ -4,19 +4,17 @@ import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from cyclopts import Parameter
 
+from collect_node import Client
 from collect_node.schema.tasks import Run, Shard
 from node.cli.failures import FAILED, OK, Failure, clean
 from node.cli.output import emit, facts, table
 from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call
 from node.error_summary import causes
-
-if TYPE_CHECKING:
-    from collect_node import Client
 
 SLOWEST = 5
 ADVICE = {
@@ -70,7 +68,7 @@ def report(
     return OK
 
 
-async def _gather(client: "Client", ref: str, wanted: str | None, tenant: str | None) -> Report:
+async def _gather(client: Client, ref: str, wanted: str | None, tenant: str | None) -> Report:
     task = await client.get_task(ref, tenant=tenant)
     runs = await client.list_runs(task.id)
     run = next((each for each in runs if each.id == wanted), None) if wanted else task.run
@@ -85,7 +83,9 @@ async def _gather(client: "Client", ref: str, wanted: str | None, tenant: str | 
     names = {node.id: node.name for node in (await client.get_cluster()).nodes}
     others = [each for each in runs if each.id != run.id]
     good = [
-        _between(each.started_at, each.finished_at) or 0.0 for each in others if each.state == "succeeded"
+        measure_seconds(each.started_at, each.finished_at) or 0.0
+        for each in others
+        if each.state == "succeeded"
     ]
     errors = causes(each for each in await client.list_errors(task.id) if each.run == run.id)
     earlier = Counter(each.error for each in others if each.error).most_common()
@@ -94,8 +94,8 @@ async def _gather(client: "Client", ref: str, wanted: str | None, tenant: str | 
         last_error=task.last_error,
         dead_letters=task.dead_letters,
         run=run,
-        waited=_between(run.scheduled_at, run.started_at),
-        took=_between(run.started_at, run.finished_at or task.as_of),
+        waited=measure_seconds(run.scheduled_at, run.started_at),
+        took=measure_seconds(run.started_at, run.finished_at or task.as_of),
         usual=statistics.median(good) if good else None,
         stages={stage: round(sum(shard.seconds.get(stage, 0.0) for shard in shards), 3) for stage in ADVICE},
         nodes=_by_node(shards, names),
@@ -110,7 +110,8 @@ async def _gather(client: "Client", ref: str, wanted: str | None, tenant: str | 
     )
 
 
-def _between(begin: str | None, end: str | None) -> float | None:
+def measure_seconds(begin: str | None, end: str | None) -> float | None:
+    """Return the seconds between two RFC 3339 timestamps, or None if one is missing."""
     if begin is None or end is None:
         return None
     return max(0.0, (datetime.fromisoformat(end) - datetime.fromisoformat(begin)).total_seconds())

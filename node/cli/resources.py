@@ -1,19 +1,16 @@
 """The commands for resources: see the limits and their use, take a permit, and give it back."""
 
 import time
-from typing import TYPE_CHECKING, Annotated, Any
-from urllib.parse import quote
+from typing import Annotated, Any
 
 from cyclopts import Parameter
 
+from collect_node import Client, ProblemError
 from collect_node.schema.cluster import Allocation, ResourceUse
 from node.cli.failures import OK
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Output, call, seconds_of
 from node.spec.units import duration_text
-
-if TYPE_CHECKING:
-    from collect_node import Client
 
 Key = Annotated[str, Parameter(name="key", help="The rate_key of the target.")]
 Holder = Annotated[str, Parameter(name="holder", help="Your name for the permit.")]
@@ -27,7 +24,7 @@ def status(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
 
         collect resources
     """
-    found = call(endpoint, lambda client: client.request("GET", "/v1/resources", list[ResourceUse]))
+    found = call(endpoint, Client.list_resources)
     emit(found, [_row(use) for use in found], output)
     return OK
 
@@ -52,17 +49,13 @@ def allocate(
         ttl: How long to hold the permit, from 1s to 1d.
         wait: How long to wait for it.
     """
-    from msgspec.json import encode
-
-    from collect_node import ProblemError
-
     end = time.monotonic() + seconds_of("--wait", wait)
-    query, body = {"tenant": tenant}, encode({"ttl": seconds_of("--ttl", ttl)})
+    ttl_seconds = seconds_of("--ttl", ttl)
 
-    async def ask(client: "Client") -> Allocation:
+    async def ask(client: Client) -> Allocation:
         while True:
             try:
-                return await client.request("PUT", _path(key, holder), Allocation, query=query, body=body)
+                return await client.acquire_permit(key, holder, ttl=ttl_seconds, tenant=tenant)
             except ProblemError as error:
                 if error.problem.status != 409 or time.monotonic() > end:
                     raise
@@ -82,16 +75,9 @@ def release(key: Key, holder: Holder, /, *, tenant: Tenant = None, endpoint: End
 
         collect resources release shop my-export
     """
-    call(
-        endpoint,
-        lambda client: client.request("DELETE", _path(key, holder), Allocation, query={"tenant": tenant}),
-    )
+    call(endpoint, lambda client: client.release_permit(key, holder, tenant=tenant))
     print(f"{key}: {holder} holds no permit now")
     return OK
-
-
-def _path(key: str, holder: str) -> str:
-    return f"/v1/resources/{quote(key, safe='')}/permits/{quote(holder, safe='')}"
 
 
 def _row(use: ResourceUse) -> dict[str, Any]:

@@ -1,9 +1,5 @@
 """The commands that delete data: what is too old, and the records of a person."""
 
-from typing import Any
-
-import msgspec
-
 from collect_node.schema.tasks import DeletionReport
 from node.cli.failures import OK, PARTLY, USAGE, Failure
 from node.cli.output import emit
@@ -32,7 +28,12 @@ def retention(
         tenant: Only the tasks of this tenant.
         plan: Only count.
     """
-    return _sweep("/v1/retention", {"task": task, "plan": plan}, tenant, output, endpoint)
+    reports = call(
+        endpoint, lambda client: client.apply_retention(task=task, tenant=tenant, plan=plan), timeout=LONGEST
+    )
+    if task and not reports:
+        raise Failure(f"--task {task}: there is no such task with a rule")
+    return _print_deletions(reports, output)
 
 
 def erase(
@@ -65,38 +66,31 @@ def erase(
         raise Failure("name a field and its values, such as: collect erase email ann@example.com", USAGE)
     if not (plan or yes):
         confirm(f"erase these records from {task or 'all tasks'} of {tenant or 'all tenants'}, for good?")
-    return _sweep(
-        "/v1/erasures",
-        {"field": field, "values": values, "task": task, "plan": plan},
-        tenant,
-        output,
+    reports = call(
         endpoint,
-    )
-
-
-def _sweep(path: str, body: dict[str, Any], tenant: str | None, output: Output, endpoint: Endpoint) -> int:
-    data, query = msgspec.json.encode(body), {"tenant": tenant}
-    found = call(
-        endpoint,
-        lambda client: client.request("POST", path, list[DeletionReport], body=data, query=query),
+        lambda client: client.erase_records(field, values, task=task, tenant=tenant, plan=plan),
         timeout=LONGEST,
     )
-    if body["task"] and not found:
+    if task and not reports:
+        raise Failure(f"--task {task}: there is no such task")
+    code = _print_deletions(reports, output)
+    if not any(report.records or report.dead_letters or report.problem for report in reports):
         raise Failure(
-            f"--task {body['task']}: there is no such task{'' if 'field' in body else ' with a rule'}"
-        )
-    rows = [
-        {
-            "tenant": one.tenant, "task": one.name or one.task, "tasks": one.tasks or None, "runs": one.runs or None,
-            "records": one.records, "dead_letters": one.dead_letters, "audit": one.audit or None,
-            "result": one.problem or ("would be deleted" if one.plan else "deleted"),
-        }
-        for one in found
-    ]  # fmt: skip
-    emit(found, rows, output)
-    if "field" in body and not any(one.records or one.dead_letters or one.problem for one in found):
-        raise Failure(
-            f"no record has such a value in the field {body['field']!r}, so nothing is erased; "
+            f"no record has such a value in the field {field!r}, so nothing is erased; "
             "if you expected some, spell the field and the values exactly as the sink has them"
         )
-    return PARTLY if any(one.problem for one in found) else OK
+    return code
+
+
+def _print_deletions(reports: list[DeletionReport], output: Output) -> int:
+    rows = [
+        {
+            "tenant": report.tenant, "task": report.name or report.task, "tasks": report.tasks or None,
+            "runs": report.runs or None, "records": report.records, "dead_letters": report.dead_letters,
+            "audit": report.audit or None,
+            "result": report.problem or ("would be deleted" if report.plan else "deleted"),
+        }
+        for report in reports
+    ]  # fmt: skip
+    emit(reports, rows, output)
+    return PARTLY if any(report.problem for report in reports) else OK

@@ -6,6 +6,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from collect_node import Client
 from collect_node.schema.access import SecretChange
 from node.cli.failures import USAGE, Failure
 from node.cli.output import emit
@@ -21,7 +22,7 @@ def list_secrets(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> i
 
         collect secrets list
     """
-    found = call(endpoint, lambda client: client.list_secrets())
+    found = call(endpoint, Client.list_secrets)
     rows = [
         {
             "name": secret.name,

@@ -5,16 +5,16 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import Annotated, Any, TypeVar
 
+import msgspec
 from cyclopts import Group, Parameter
 
+from collect_node import Client, ProblemError, Unreachable
+from collect_node.client.connection import TIMEOUT
 from node.cli.contexts import target
 from node.cli.failures import FAILED, OK, PARTLY, UNREACHABLE, USAGE, Failure, problem_text, refusal_code
 from node.cli.output import Format
-
-if TYPE_CHECKING:
-    from collect_node import Client
 
 T = TypeVar("T")
 
@@ -47,20 +47,15 @@ Output = Annotated[Format, Parameter(name=["-o", "--output"], help="Output forma
 DEFAULT = Endpoint()
 
 
-def call(endpoint: Endpoint, work: Callable[["Client"], Awaitable[T]], *, timeout: float | None = None) -> T:
+def call(endpoint: Endpoint, work: Callable[[Client], Awaitable[T]], *, timeout: float = TIMEOUT) -> T:
     """Run `work` with a client. Raises Failure if the mesh refuses (exit code 1), a value is invalid (2), or no
     node answers (4).
     """
     aim = target(endpoint.url, endpoint.token_file, endpoint.context)
 
     async def run() -> T:
-        from collect_node import Client
-        from collect_node.client.connection import TIMEOUT
-
-        async with Client(aim.urls, aim.token, timeout=timeout or TIMEOUT) as client:
+        async with Client(aim.urls, aim.token, timeout=timeout) as client:
             return await work(client)
-
-    from collect_node import ProblemError, Unreachable
 
     try:
         return asyncio.run(run())
@@ -82,6 +77,14 @@ def seconds_of(flag: str, text: str) -> float:
         return duration(float(text) if text.replace(".", "", 1).isdecimal() else text)
     except ValueError as error:
         raise Failure(f"{flag}: {error}", USAGE) from None
+
+
+def parse_value(text: str) -> Any:
+    """Parse an argument as JSON, or return it as text if it is not JSON. The node parses amounts such as 50GB."""
+    try:
+        return msgspec.json.decode(text)
+    except msgspec.DecodeError:
+        return text
 
 
 def exit_code(failures: Sequence[object], total: int) -> int:

@@ -3,17 +3,16 @@
 import sys
 import tomllib
 from typing import Annotated, Any
-from urllib.parse import quote
 
 import msgspec
 from cyclopts import Parameter
 
-from collect_node.schema.cluster import SettingList, SettingRevision, SettingValue
+from collect_node import Client
+from collect_node.schema.cluster import SettingRevision, SettingValue
 from node.cli.failures import OK, USAGE, Failure, clean
 from node.cli.output import Format, emit, facts
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
 
-PATH = "/v1/config"
 Key = Annotated[str, Parameter(help="A key of `collect config list`.")]
 Plan = Annotated[Flag, Parameter(help="Check the change and show it, but do not make it.")]
 IfRevision = Annotated[int | None, Parameter(help="Change nothing unless the settings are at this revision.")]
@@ -26,7 +25,7 @@ def list_settings(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> 
 
         collect config list
     """
-    found = call(endpoint, lambda client: client.request("GET", PATH, SettingList))
+    found = call(endpoint, Client.list_settings)
     emit(found, [_row(setting) for setting in found.settings], output)
     if output == "table":
         apart = [
@@ -47,9 +46,7 @@ def get(key: Key, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) 
 
         collect config get tasks.retry
     """
-    found = call(
-        endpoint, lambda client: client.request("GET", f"{PATH}/{quote(key, safe='')}", SettingValue)
-    )
+    found = call(endpoint, lambda client: client.get_setting(key))
     row = {**_row(found), "default": _text(found.default), "about": found.about}
     if output == "table":
         print(facts(row))
@@ -83,8 +80,12 @@ def set_settings(
     )
     if {len(pair) for pair in pairs} != {2}:
         raise Failure("name a key and its value, such as: collect config set limits.concurrency 16", USAGE)
-    body = {"changes": {key: _value(text) for key, text in pairs}, "expires": lasts}
-    return _change(endpoint, body, output, plan=plan, if_revision=if_revision)
+    changes = {key: _value(text) for key, text in pairs}
+    revision = call(
+        endpoint,
+        lambda client: client.change_settings(changes, expires=lasts, plan=plan, if_match=if_revision),
+    )
+    return _print_revision(revision, output, plan=plan)
 
 
 def unset(
@@ -102,9 +103,9 @@ def unset(
 
         collect config unset limits.concurrency
     """
-    return _change(
-        endpoint, {"changes": dict.fromkeys((key, *keys))}, output, plan=plan, if_revision=if_revision
-    )
+    changes = dict.fromkeys((key, *keys))
+    revision = call(endpoint, lambda client: client.change_settings(changes, plan=plan, if_match=if_revision))
+    return _print_revision(revision, output, plan=plan)
 
 
 def rollback(
@@ -124,7 +125,10 @@ def rollback(
 
         collect config rollback 41 --plan
     """
-    return _change(endpoint, {"revision": revision}, output, plan=plan, if_revision=if_revision)
+    result = call(
+        endpoint, lambda client: client.roll_back_settings(revision, plan=plan, if_match=if_revision)
+    )
+    return _print_revision(result, output, plan=plan)
 
 
 def history(
@@ -140,32 +144,19 @@ def history(
 
         collect config history limits.concurrency
     """
-    found = call(
-        endpoint,
-        lambda client: client.request("GET", f"{PATH}/history", list[SettingRevision], query={"key": key}),
-    )
+    found = call(endpoint, lambda client: client.list_setting_revisions(key))
     emit(found, [row for revision in found for row in _rows(revision) if key in (None, row["key"])], output)
     return OK
 
 
-def _change(
-    endpoint: Endpoint, body: dict[str, Any], output: Format, *, plan: bool, if_revision: int | None
-) -> int:
-    method, path = ("PATCH", PATH) if "changes" in body else ("POST", f"{PATH}/rollback")
-    data = msgspec.json.encode(body)
-    made = call(
-        endpoint,
-        lambda client: client.request(
-            method, path, SettingRevision, body=data, query={"plan": plan or None}, if_match=if_revision
-        ),
-    )
+def _print_revision(revision: SettingRevision, output: Format, *, plan: bool) -> int:
     if output != "table":
-        emit(made, _rows(made), output)
+        emit(revision, _rows(revision), output)
         return OK
-    for row in _rows(made):
+    for row in _rows(revision):
         print(clean(f"{row['key']}: {row['before']} -> {row['after']}"))
-    done = f"revision {made.revision}" + (f", until {made.until}" if made.until else "")
-    print(done if made.changes and not plan else "nothing was changed", file=sys.stderr)
+    summary = f"revision {revision.revision}" + (f", until {revision.until}" if revision.until else "")
+    print(summary if revision.changes and not plan else "nothing was changed", file=sys.stderr)
     return OK
 
 

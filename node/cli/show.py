@@ -2,20 +2,18 @@
 
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from cyclopts import Parameter
 
+from collect_node import Client
 from collect_node.schema.tasks import NO_NODE, QUARANTINED, ForecastRange, Run, Task, TaskPage
 from node.cli.failures import OK, USAGE, Failure, clean
 from node.cli.output import colourful, emit, facts, table
 from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, Ref, Tenant, call, confirm
 from node.error_summary import causes
 from node.spec.units import duration_text
-
-if TYPE_CHECKING:
-    from collect_node import Client
 
 PAGE = 1000
 NAMED = 8
@@ -68,7 +66,7 @@ def list_tasks(
     return OK
 
 
-async def _fetch(client: "Client", limit: int, filters: dict[str, Any]) -> tuple[list[Task], TaskPage]:
+async def _fetch(client: Client, limit: int, filters: dict[str, Any]) -> tuple[list[Task], TaskPage]:
     """At most `limit` tasks, and the last page. That page lists the slots that are missing in any page."""
     found: list[Task] = []
     missing: list[str] = []
@@ -149,10 +147,10 @@ def _show_shards(ref: str, tenant: str | None, output: Output, endpoint: Endpoin
     emit(found, rows, output)
 
 
-def with_names(ask: Callable[["Client"], Awaitable[T]]) -> Callable[["Client"], Awaitable[tuple[T, Names]]]:
+def with_names(ask: Callable[[Client], Awaitable[T]]) -> Callable[[Client], Awaitable[tuple[T, Names]]]:
     """The answer, and the names of the nodes by their ids."""
 
-    async def work(client: "Client") -> tuple[T, Names]:
+    async def work(client: Client) -> tuple[T, Names]:
         return await ask(client), {node.id: node.name for node in (await client.get_cluster()).nodes}
 
     return work
@@ -238,7 +236,7 @@ def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, yes: b
 def _print_letters(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> int:
     """Print dead letters as JSON lines unless another format is asked for, so that they can be edited."""
 
-    async def fetch(client: "Client") -> list[Any]:
+    async def fetch(client: Client) -> list[Any]:
         letters: list[Any] = []
         cursor: str | None = None
         while True:

@@ -2,17 +2,19 @@
 
 import sys
 import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from collect_node import Client
 from collect_node.client.tokens import get_token_folder
 from collect_node.schema.tasks import Coverage, Task
 from node.cli.control import Yes
 from node.cli.failures import OK, USAGE, Failure
 from node.cli.output import emit
-from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, confirm
+from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, confirm, parse_value
 
 
 def get(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> int:
@@ -49,11 +51,11 @@ def set_cursor(
     """
     if (cursor is None) == (file is None):
         raise Failure("give either a cursor or --file, such as: collect state set orders 2024-03-01", USAGE)
-    value = _read(file) if file else _value(cursor or "")
+    value = _read(file) if file else parse_value(cursor or "")
     before = call(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
     if not yes:
         confirm(f"move the cursor of {ref} from {before.cursor!r} to {value!r}?")
-    _change(endpoint, before, "PUT", msgspec.json.encode({"cursor": value}))
+    _change_state(endpoint, before, lambda client: client.set_cursor(before.task, value))
     print(f"{ref}: cursor: {before.cursor!r} -> {value!r}")
     return OK
 
@@ -68,13 +70,13 @@ def reset(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoint: End
     before = call(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
     if not yes:
         confirm(f"let the next run of {ref} start over, and replace everything it has collected?")
-    _change(endpoint, before, "DELETE", b"")
+    _change_state(endpoint, before, lambda client: client.reset_state(before.task))
     print(f"{ref}: the next run starts over; `collect run {ref}` starts it now")
     return OK
 
 
-def _change(endpoint: Endpoint, before: Coverage, method: str, body: bytes) -> None:
-    """Keeps a copy of the state first."""
+def _change_state(endpoint: Endpoint, before: Coverage, change: Callable[[Client], Awaitable[Task]]) -> None:
+    """Save a copy of the current state on this host, then send the change."""
     copy = get_token_folder() / f"{Path(before.task).name}-{time.time_ns()}.json"
     try:
         copy.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -83,15 +85,8 @@ def _change(endpoint: Endpoint, before: Coverage, method: str, body: bytes) -> N
         raise Failure(
             f"cannot keep a copy of the state: {error}; set XDG_STATE_HOME to another folder"
         ) from None
-    call(endpoint, lambda client: client.request(method, f"/v1/tasks/{before.task}/state", Task, body=body))
+    call(endpoint, change)
     print(f"the previous state is saved in {copy}", file=sys.stderr)
-
-
-def _value(text: str) -> Any:
-    try:
-        return msgspec.json.decode(text)
-    except msgspec.DecodeError:
-        return text
 
 
 def _read(file: Path) -> Any:

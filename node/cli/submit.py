@@ -1,30 +1,35 @@
-"""`collect submit`: submits task files, or many tasks from one file."""
+"""`collect submit`: submits task files or many tasks from one file, or shows what a submit would do."""
 
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import nullcontext, redirect_stdout
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from cyclopts import Parameter
 
-from collect_node.schema.tasks import BulkSubmitResult, Task
+from collect_node import Client, ProblemError
+from collect_node.schema.tasks import BulkSubmitResult, SubmitPlan, Task
 from node.cli.change import known, tasks_of
 from node.cli.control import Yes
 from node.cli.failures import OK, PARTLY, USAGE, Failure, clean, refusal
-from node.cli.output import emit
-from node.cli.plan import show_plans
+from node.cli.output import change_lines, emit, facts
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call, confirm, exit_code
 from node.cli.show import emit_tasks
 from node.cli.spec_files import read_specs
 from node.cli.watch import follow
 from state.portions import in_portions
 
-if TYPE_CHECKING:
-    from collect_node import Client
-
 LINES, BYTES = 5000, 8 << 20
 """The most lines and bytes in one bulk request."""
+Specs = list[tuple[str, dict[str, Any]]]
+
+DOES = {
+    "create": "would be a new task",
+    "run": "exists, and would run again",
+    "nothing": "exists, and collects new records automatically: nothing would change",
+    "refuse": "exists with other values: `collect submit` refuses the file, `collect apply` changes the task",
+}
 
 
 def submit(
@@ -74,7 +79,7 @@ def submit(
         raise Failure("name a task file, such as: collect submit task.toml (- reads standard input)", USAGE)
     specs = [spec for name in files for spec in read_specs(name)]
     if plan:
-        return show_plans(specs, output, endpoint, force=force)
+        return _show_plans(specs, output, endpoint, force=force)
     if force and not yes and (doubled := call(endpoint, lambda client: _doubled(client, specs))):
         names = ", ".join(map(clean, doubled))
         confirm(f"{names}: a sink has no key, so rows that were collected before will be there twice. Go on?")
@@ -86,11 +91,12 @@ def submit(
     if wait and tasks:
         with nullcontext() if output == "table" else redirect_stdout(sys.stderr):
             ended = call(endpoint, lambda client: follow(client, [task.id for task in tasks], tenant=None))
-        code = code if ended == OK else PARTLY if code == PARTLY else ended
+        if ended != OK and code != PARTLY:
+            code = ended
     return code
 
 
-async def _doubled(client: "Client", specs: list[tuple[str, Any]]) -> list[str]:
+async def _doubled(client: Client, specs: Specs) -> list[str]:
     """The known tasks that would add the rows of their range once more."""
     found = []
     for _, task in (task for label, spec in specs for task in tasks_of(label, spec)):
@@ -112,10 +118,8 @@ def _complain(tasks: list[Task], refused: list[Failure]) -> None:
 
 
 async def _submit(
-    client: "Client", specs: list[tuple[str, Any]], durability: int | None, *, force: bool
+    client: Client, specs: Specs, durability: int | None, *, force: bool
 ) -> tuple[list[Task], list[Failure]]:
-    from collect_node import ProblemError
-
     tasks: list[Task] = []
     refused: list[Failure] = []
     for label, spec in specs:
@@ -132,7 +136,7 @@ async def _submit(
 def _bulk(path: Path, durability: int | None, output: Output, endpoint: Endpoint, *, force: bool) -> int:
     """Submit the lines in large requests. Refused lines are reported with their number."""
 
-    async def work(client: "Client") -> BulkSubmitResult:
+    async def work(client: Client) -> BulkSubmitResult:
         whole = BulkSubmitResult(accepted=0, ids=[], rejected=[], durability=2)
         for first, lines in _chunks(path):
             answer = await client.submit_batch(b"\n".join([*lines, b""]), durability=durability, force=force)
@@ -171,3 +175,53 @@ def _cut(file: Iterable[bytes]) -> Iterator[tuple[int, list[bytes]]]:
     for some in in_portions(lines, lambda line: max(len(line), BYTES // LINES), BYTES):
         yield first, some
         first += len(some)
+
+
+def _show_plans(specs: Specs, output: Output, endpoint: Endpoint, *, force: bool) -> int:
+    """Returns the exit code that the submit would have."""
+    files, refused = call(endpoint, lambda client: _plans(client, specs, force=force))
+    plans = [plan for file in files for plan in file]
+    if output != "table":
+        emit(plans, [_build_plan_row(plan) for plan in plans], output)
+    for plan in plans:
+        if output == "table":
+            print(_describe_plan(plan))
+        for warning in plan.warnings:
+            print(f"warning: {plan.name or 'the task'}: {clean(warning)}", file=sys.stderr)
+    for text in refused:
+        print(text, file=sys.stderr)
+    return exit_code(
+        [*refused, *(file for file in files if any(one.does == "refuse" for one in file))], len(specs)
+    )
+
+
+async def _plans(
+    client: Client, specs: Specs, *, force: bool
+) -> tuple[list[list[SubmitPlan]], list[Failure]]:
+    """For each file the plans of its tasks, and the refusals."""
+    plans, refused = list[list[SubmitPlan]](), list[Failure]()
+    for label, spec in specs:
+        try:
+            plans.append(await client.plan_task(spec, force=force))
+        except ProblemError as error:
+            refused.append(refusal(label, error.problem))
+    return plans, refused
+
+
+def _describe_plan(plan: SubmitPlan) -> str:
+    lines = [f"{plan.name or 'the task'} {DOES[plan.does]}", *change_lines(plan.changes)]
+    runs = plan.runs_at or "at once" if plan.does in ("create", "run") else None
+    about = {"runs": runs, "collects": _extent(plan), "writes to": ", ".join(plan.sinks)}
+    return "\n  ".join([*lines, *facts(about).splitlines()])
+
+
+def _extent(plan: SubmitPlan) -> str | None:
+    """Which part of the data the run would collect; None: all."""
+    if plan.ranges is not None:
+        return ", ".join(f"{low} to {high}" for low, high in plan.ranges) or "nothing: all of it is there"
+    return None if plan.since is None else f"records from {plan.since}"
+
+
+def _build_plan_row(plan: SubmitPlan) -> dict[str, Any]:
+    keys = ("name", "tenant", "does", "task", "runs_at")
+    return {key: getattr(plan, key) for key in keys} | {"sinks": " ".join(plan.sinks)}

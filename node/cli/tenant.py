@@ -2,15 +2,14 @@
 
 from collections.abc import Callable
 from typing import Annotated, Any
-from urllib.parse import quote
 
-import msgspec
 from cyclopts import Parameter
 
+from collect_node import Client
 from collect_node.schema.access import GRANTS, QUOTAS, Tenant, TenantPolicy
 from node.cli.failures import OK, USAGE, Failure
 from node.cli.output import emit, facts
-from node.cli.session import DEFAULT, Endpoint, Output, call
+from node.cli.session import DEFAULT, Endpoint, Output, call, parse_value
 from node.spec.tenant_grants import own_folder
 
 KEYS = TenantPolicy.__struct_fields__
@@ -25,7 +24,8 @@ def create(name: Name, /, *changes: Change, output: Output = "table", endpoint: 
 
         collect tenant create sales weight=3 tasks=1000 bytes_per_day=50GB
     """
-    return _print(_ask(endpoint, "POST", name, _body(changes, TenantPolicy)), output)
+    policy = _parse_policy(changes, TenantPolicy)
+    return _print(call(endpoint, lambda client: client.create_tenant(name, policy)), output)
 
 
 def change(name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
@@ -38,8 +38,8 @@ def change(name: Name, /, *changes: Change, output: Output = "table", endpoint: 
     """
     if not changes:
         raise Failure(f"name at least one change, such as: collect tenant set {name} weight=3", USAGE)
-    body = _body(changes, lambda: _ask(endpoint, "GET", name).policy)
-    return _print(_ask(endpoint, "PATCH", name, body), output)
+    policy = _parse_policy(changes, lambda: call(endpoint, lambda client: client.get_tenant(name)).policy)
+    return _print(call(endpoint, lambda client: client.update_tenant(name, policy)), output)
 
 
 def show(name: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
@@ -49,7 +49,7 @@ def show(name: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT) 
 
         collect tenant show sales
     """
-    return _print(_ask(endpoint, "GET", name), output)
+    return _print(call(endpoint, lambda client: client.get_tenant(name)), output)
 
 
 def list_tenants(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
@@ -59,7 +59,7 @@ def list_tenants(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> i
 
         collect tenant list
     """
-    found = call(endpoint, lambda client: client.request("GET", "/v1/tenants", list[Tenant]))
+    found = call(endpoint, Client.list_tenants)
     emit(found, [_row(tenant) for tenant in found], output)
     return OK
 
@@ -71,35 +71,25 @@ def delete(name: Name, *, endpoint: Endpoint = DEFAULT) -> int:
 
         collect tenant delete sales
     """
-    print(f"{_ask(endpoint, 'DELETE', name).name}: deleted")
+    print(f"{call(endpoint, lambda client: client.delete_tenant(name)).name}: deleted")
     return OK
 
 
-def _ask(endpoint: Endpoint, method: str, name: str, body: bytes = b"") -> Tenant:
-    path = f"/v1/tenants/{quote(name, safe='')}"
-    return call(endpoint, lambda client: client.request(method, path, Tenant, body=body))
-
-
-def _body(changes: tuple[str, ...], current: Callable[[], TenantPolicy]) -> bytes:
-    found: dict[str, Any] = {}
+def _parse_policy(changes: tuple[str, ...], current: Callable[[], TenantPolicy]) -> dict[str, Any]:
+    """Parse `key=value` arguments. `current` is called only for `key+=value`, which adds to a list."""
+    policy: dict[str, Any] = {}
     for text in changes:
         key, _, value = text.partition("=")
         if value and key.endswith("+") and (key[:-1] in GRANTS):
             key = key[:-1]
-            found[key] = sorted({*(found.get(key) or getattr(current(), key)), *value.split(",")})
-        elif value and key in KEYS:
-            found[key] = None if value == "none" else value.split(",") if key in GRANTS else _number(value)
-        else:
+            policy[key] = sorted({*(policy.get(key) or getattr(current(), key)), *value.split(",")})
+        elif not value or key not in KEYS:
             raise Failure(f"{text!r}: write key=value, with one of the keys {', '.join(KEYS)}", USAGE)
-    return msgspec.json.encode(found)
-
-
-def _number(text: str) -> Any:
-    """A number, or else the text. The node parses amounts such as 50GB."""
-    try:
-        return msgspec.json.decode(text)
-    except msgspec.DecodeError:
-        return text
+        elif value == "none":
+            policy[key] = None
+        else:
+            policy[key] = value.split(",") if key in GRANTS else parse_value(value)
+    return policy
 
 
 def _print(tenant: Tenant, output: Output) -> int:

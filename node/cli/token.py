@@ -5,6 +5,7 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
+from collect_node import Client
 from collect_node.client import tokens
 from collect_node.schema.access import JoinToken, Revocation
 from node.cli.contexts import target
@@ -66,7 +67,7 @@ def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> in
 
         collect token list
     """
-    found = call(endpoint, lambda client: client.list_join_tokens())
+    found = call(endpoint, Client.list_join_tokens)
     emit(found, [_row(token) for token in found], output)
     return OK
 
@@ -97,7 +98,7 @@ def rotate(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
 
         collect token rotate
     """
-    key = call(endpoint, lambda client: client.rotate_key())
+    key = call(endpoint, Client.rotate_key)
     emit(key, [{"mesh": key.mesh, "generation": key.generation}], output)
     return OK
 
@@ -139,7 +140,7 @@ def revoked(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
 
         collect token revoked
     """
-    found = call(endpoint, lambda client: client.list_revoked_nodes())
+    found = call(endpoint, Client.list_revoked_nodes)
     emit(found, [_verdict(verdict) for verdict in found], output)
     return OK
 

@@ -1,16 +1,14 @@
 """`collect verify`: compares what the mesh stores with what was written."""
 
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from collect_node import Client
 from collect_node.schema.tasks import Finding, VerifyLine, VerifySummary
-from node.cli.failures import FAILED, OK, PARTLY, Failure
+from node.cli.failures import Failure, choose_exit_code
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
 from node.cli.show import Names, with_names
-
-if TYPE_CHECKING:
-    from collect_node import Client
 
 
 def verify(
@@ -50,10 +48,10 @@ def verify(
         print(_summary_line(summary))
     else:
         emit({"findings": findings, "summary": summary} if output == "json" else findings, rows, output)
-    return FAILED if summary.differences else PARTLY if summary.unchecked else OK
+    return choose_exit_code(failed=summary.differences > 0, partly=summary.unchecked > 0)
 
 
-async def _all(client: "Client", *, repair: bool, deep: bool) -> list[VerifyLine]:
+async def _all(client: Client, *, repair: bool, deep: bool) -> list[VerifyLine]:
     """All lines except progress, which is shown on a terminal."""
     kept = []
     shown = sys.stderr.isatty()

@@ -6,14 +6,12 @@ import sys
 from collections.abc import Sequence
 from datetime import timedelta
 from time import monotonic
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import Literal
 
+from collect_node import Client, ProblemError, Unreachable
 from collect_node.schema.tasks import TERMINAL, Task
-from node.cli.failures import FAILED, OK, PARTLY, USAGE, Failure, clean, problem_text
+from node.cli.failures import FAILED, OK, PARTLY, USAGE, Failure, choose_exit_code, clean, problem_text
 from node.cli.session import DEFAULT, Endpoint, Ids, Ref, Tenant, call, seconds_of
-
-if TYPE_CHECKING:
-    from collect_node import Client
 
 POLL = 0.5
 """Seconds between two requests for a task."""
@@ -23,13 +21,6 @@ PATIENCE = 60.0
 """Seconds without an answer after which a command gives up."""
 
 State = Literal["pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled"]
-
-
-class Display(Protocol):
-    """Shows the progress of tasks."""
-
-    def update(self, tasks: Sequence[Task], trouble: str | None) -> None: ...
-    def close(self) -> None: ...
 
 
 def watch(*ids: Ids, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> int:
@@ -67,14 +58,16 @@ def wait(
     limit = None if timeout is None else seconds_of("--timeout", timeout)
     task = call(endpoint, lambda client: _wait(client, ref, until, limit, tenant))
     print(f"{task.id} {task.state}{f': {clean(task.reason)}' if task.reason else ''}")
-    return OK if task.state == until else PARTLY if task.state == "partial" else FAILED
+    if task.state == until:
+        return OK
+    return PARTLY if task.state == "partial" else FAILED
 
 
-async def follow(client: "Client", refs: Sequence[str], *, tenant: str | None) -> int:
+async def follow(client: Client, refs: Sequence[str], *, tenant: str | None) -> int:
     """Show the progress of the tasks until all have ended. Returns the exit code."""
     await client.get_cluster()
     live = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
-    display: Display = Bars() if live else Lines()
+    display = Bars() if live else Lines()
     last: list[Task] = []
     last_answer = monotonic()
     try:
@@ -87,15 +80,13 @@ async def follow(client: "Client", refs: Sequence[str], *, tenant: str | None) -
     finally:
         display.close()
     states = {task.state for task in last}
-    return FAILED if states & {"failed", "cancelled"} else PARTLY if "partial" in states else OK
+    return choose_exit_code(failed=bool(states & {"failed", "cancelled"}), partly="partial" in states)
 
 
 async def _poll(
-    client: "Client", refs: Sequence[str], tenant: str | None, last: list[Task], silent: float
+    client: Client, refs: Sequence[str], tenant: str | None, last: list[Task], silent: float
 ) -> tuple[list[Task], str | None]:
     """The tasks now. If no node answers, the last known tasks and the reason, for up to `PATIENCE` seconds."""
-    from collect_node import ProblemError, Unreachable
-
     try:
         return [task for ref in refs for task in await client.find_tasks(ref, tenant=tenant)], None
     except Unreachable as error:
@@ -108,7 +99,7 @@ async def _poll(
         return last, problem_text(error.problem)
 
 
-async def _wait(client: "Client", ref: str, until: str, limit: float | None, tenant: str | None) -> Task:
+async def _wait(client: Client, ref: str, until: str, limit: float | None, tenant: str | None) -> Task:
     await client.get_cluster()
     start = last_answer = monotonic()
     last: list[Task] = []
@@ -143,7 +134,7 @@ def line(task: Task) -> str:
         if run.eta_s is not None and task.state not in TERMINAL:
             parts.append(f"eta {timedelta(seconds=round(run.eta_s))}")
         parts.append(_count(run.records.dead, "dead letter") if run.records.dead else "")
-    parts.append(clean(task.reason or (run.error if run and run.error else "") or ""))
+    parts.append(clean(task.reason or (run and run.error) or ""))
     return "  ".join(filter(None, parts))
 
 
@@ -186,7 +177,8 @@ class Bars:
         for task in tasks:
             if task.id not in self.rows:
                 self.rows[task.id] = self.progress.add_task(label(task), total=None, figures="")
-            share = 1.0 if task.state == "succeeded" else task.run.progress if task.run else None
+            progress = task.run.progress if task.run else None
+            share = 1.0 if task.state == "succeeded" else progress
             figures = line(task).removeprefix(label(task)).strip() + (f"  ({trouble})" if trouble else "")
             total = None if share is None else 1.0
             self.progress.update(self.rows[task.id], total=total, completed=share or 0.0, figures=figures)

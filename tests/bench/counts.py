@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from collect_node.plugin import Range
 from node.app import App
-from node.cli.bench_tasks import line
+from node.cli.bench import line
 from node.core.scheduling.state import KEEP_RUNS
 from node.execution import loop
 from node.runtime.driver import CoreDriver

@@ -22,7 +22,7 @@ from aiohttp import ClientSession
 
 from collect_node import Client
 from examples.nodes import COMMAND, FACTS, join_token
-from node.cli.bench_tasks import ended, line
+from node.cli.bench import ended, line
 from node.runtime.health import GIVES_UP
 from sharding.slots import SLOTS
 

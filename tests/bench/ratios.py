@@ -14,8 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from node.cli.bench_records import write_rows
-from node.cli.bench_tasks import line
+from node.cli.bench import line, write_rows
 from tests.bench.plugins.worker import Worker
 from tests.bench.rates import cpu, nodes, run_tasks
 

@@ -17,7 +17,6 @@ from collect_node.schema.backup import ImportRequest, TaskHistory
 from collect_node.schema.tasks import Task
 from node.cli.app import run as collect
 from node.cli.failures import OK
-from node.cli.restore import import_tasks
 from tests.integration.destinations import Bucket, Collection, Destination, Folder, RedisList, Server, Sqlite
 from tests.node.running import RunningNode, over, ready
 from tests.scenarios.mesh import until
@@ -93,7 +92,7 @@ class Copy:
         self.node = node
         await asyncio.sleep(1)  # the ids of runs sort by their second, and no real restore is faster
         async with self.client() as client:
-            assert [answer.result for answer in await import_tasks(client, ImportRequest([history]))] == [
+            assert [answer.result for answer in await client.import_tasks(ImportRequest([history]))] == [
                 "imported"
             ]
 

@@ -13,7 +13,7 @@ import msgspec
 import psutil
 import pytest
 
-from node.cli.bench_tasks import ended
+from node.cli.bench import ended
 from tests.scenarios.bundle_plugins import install
 from tests.scenarios.load import check_nodes
 from tests.scenarios.mesh import Mesh, Node, Place, cluster, look, until

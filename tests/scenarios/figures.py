@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from collect_node import Client
 from collect_node.schema.tasks import BulkSubmitResult, Shard
-from node.cli.bench_tasks import line
+from node.cli.bench import line
 from tests.bench.rates import table
 from tests.scenarios.load import lay
 from tests.scenarios.mesh import Mesh, Node, Place, shards, submit, until

@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from tests.tui.shapes import shard, snapshot, task
+from tui.app import keys
 from tui.keys import Quit, press
-from tui.terminal import keys
 from tui.view import Control, Looking, Page, Snapshot
 
 FOUND = snapshot()

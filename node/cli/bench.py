@@ -1,0 +1,290 @@
+"""`collect bench`: measures many small tasks or one large one, and the latency of control requests meanwhile."""
+
+import asyncio
+import random
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from time import perf_counter
+from typing import Any
+
+import msgspec
+
+from collect_node import Client, ProblemError
+from collect_node.schema.cluster import Cluster
+from collect_node.schema.tasks import TERMINAL
+from node.cli.contexts import Target, target
+from node.cli.failures import FAILED, OK, USAGE, Failure
+from node.cli.output import facts
+from node.cli.report import measure_seconds
+from node.cli.session import DEFAULT, Endpoint, call
+
+POLL = 0.25
+SAMPLE = 200
+"""Ids that are looked up at the end, to find lost tasks."""
+RUN_POLL_INTERVAL = 0.1
+COLUMNS = (
+    "year,month,day,dep_time,sched_dep_time,dep_delay,arr_time,sched_arr_time,arr_delay,"
+    "carrier,flight,tailnum,origin,dest,air_time,distance,hour,minute,time_hour"
+)
+PAUSE = 0.01
+"""Seconds between two requests, so that they measure the load instead of adding to it."""
+
+
+RECENT = 5000
+"""Requests go to the newest ids; most older tasks have ended."""
+
+
+def tasks(
+    *,
+    tasks: int = 100_000,
+    batch: int = 500,
+    connections: int = 4,
+    durability: int | None = None,
+    timeout: float = 600.0,
+    seed: int = 1,
+    endpoint: Endpoint = DEFAULT,
+) -> int:
+    """Measure many small tasks, and control requests meanwhile.
+
+    Each task reads one record from the source `bench` into the sink `discard` and has about 200 bytes of
+    options. For example:
+
+        collect bench tasks --tasks 100000
+
+    Args:
+        tasks: Number of tasks.
+        batch: Tasks per request.
+        connections: Requests at the same time, spread over the nodes.
+        durability: Disks that must hold a task before the node answers, 1 or 2. Without it, the node waits
+            as its setting says, and accepts one disk after a second.
+        timeout: Seconds after which the measurement gives up.
+        seed: Seed for the choice of control requests.
+    """
+    if min(tasks, batch, connections) < 1:
+        raise Failure("--tasks, --batch and --connections must be at least 1", USAGE)
+    aim = target(endpoint.url, endpoint.token_file, endpoint.context)
+    return call(
+        endpoint,
+        lambda client: Bench(client, aim, durability, random.Random(seed)).run(
+            tasks, batch, connections, timeout
+        ),
+    )
+
+
+def line(number: int) -> bytes:
+    """One task as JSON, with about 200 bytes of options that no other task has."""
+    payload = f"{number:012d}-" + f"{number * 2654435761 % 2**64:016x}" * 11 + "0123456789"
+    spec = {"source": {"plugin": "bench", "payload": payload, "records": 1}, "sink": {"plugin": "discard"}}
+    return msgspec.json.encode(spec)
+
+
+class Bench:
+    """One measurement of one mesh."""
+
+    def __init__(self, client: Client, aim: Target, durability: int | None, chance: random.Random) -> None:
+        self.client = client
+        self.aim = aim
+        self.durability = durability
+        self.chance = chance
+        self.ids: list[str] = []
+        self.achieved = 2
+
+    async def run(self, total: int, batch: int, connections: int, timeout: float) -> int:  # noqa: ASYNC109
+        before = await self.client.get_cluster()
+        bodies = [
+            b"\n".join(map(line, range(start, min(start + batch, total)))) for start in range(0, total, batch)
+        ]
+        control = ControlLoad(self.client, self.ids, self.chance, ending=True)
+        try:
+            async with running(control), asyncio.timeout(timeout):
+                start = perf_counter()
+                await self._submit_all(bodies, self.client.urls, connections)
+                submitted = perf_counter() - start
+                await self._all_ended(ended(before) + len(self.ids))
+                completed = perf_counter() - start
+        except TimeoutError:
+            accepted = f"{len(self.ids):,} tasks were accepted, but some had not ended"
+            raise Failure(f"{accepted} after {timeout:g} s; raise --timeout") from None
+        lost = await self._lost()
+        rates = {
+            "nodes": str(sum(node.state == "alive" for node in before.nodes)),
+            "tasks": f"{len(self.ids):,} of {total:,} accepted, on {self.achieved} disks",
+            "submit": f"{len(self.ids) / submitted:,.0f} tasks/s ({submitted:.1f} s)",
+            "complete": f"{len(self.ids) / completed:,.0f} tasks/s ({completed:.1f} s)",
+            **control.report(),
+            "check": f"{min(SAMPLE, len(self.ids))} ids looked up, {len(lost)} not found or not ended",
+        }
+        print(facts(rates))
+        return OK if len(self.ids) == total and not lost else FAILED
+
+    async def _submit_all(self, bodies: Sequence[bytes], urls: Sequence[str], connections: int) -> None:
+        """Send all bodies through `connections` clients. Each client starts with a different node."""
+        waiting = iter(bodies)
+
+        async def work(first: int) -> None:
+            order = [*urls[first % len(urls) :], *urls[: first % len(urls)]]
+            async with Client(order, self.aim.token) as client:
+                for body in waiting:
+                    answer = await client.submit_batch(body, durability=self.durability)
+                    self.ids += [ref for ref in answer.ids if ref is not None]
+                    self.achieved = min(self.achieved, answer.durability)
+
+        await asyncio.gather(*map(work, range(connections)))
+
+    async def _all_ended(self, wanted: int) -> None:
+        while ended(await self.client.get_cluster()) < wanted:
+            await asyncio.sleep(POLL)
+
+    async def _lost(self) -> list[str]:
+        """The ids in a sample that no node knows, or whose tasks have not ended."""
+        lost = []
+        for ref in self.chance.sample(self.ids, min(SAMPLE, len(self.ids))):
+            try:
+                if (await self.client.get_task(ref)).state not in TERMINAL:
+                    lost.append(ref)
+            except ProblemError:
+                lost.append(ref)
+        return lost
+
+
+def ended(cluster: Cluster) -> int:
+    return sum(count for state, count in cluster.tasks.items() if state in TERMINAL)
+
+
+@asynccontextmanager
+async def running(control: "ControlLoad") -> AsyncIterator[None]:
+    """Send control requests inside the block. If they fail, the error is raised when the block ends."""
+    task: asyncio.Task[Any] = asyncio.create_task(control.run())
+    try:
+        yield
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+
+
+def records(
+    *,
+    rows: int = 1_000_000,
+    folder: Path = Path(),
+    seed: int = 1,
+    endpoint: Endpoint = DEFAULT,
+) -> int:
+    """Measure one large collection from CSV to JSONL, and control requests meanwhile.
+
+    The file has 19 columns and about 92 bytes per row. For example:
+
+        collect bench records --rows 1000000
+
+    Args:
+        rows: Rows of the file.
+        folder: The folder that is the node's root "default". The test files go into a temporary folder in it.
+        seed: Seed for the choice of control requests.
+    """
+    if rows < 1:
+        raise Failure("--rows must be at least 1", USAGE)
+    try:
+        with tempfile.TemporaryDirectory(prefix="collect-bench-", dir=folder) as made:
+            size = write_rows(Path(made, "rows.csv"), rows)
+            name = Path(made).name
+            print(f"{rows:,} rows, {size / rows:.1f} bytes each", flush=True)
+            return call(endpoint, lambda client: _measure(client, name, rows, random.Random(seed)))
+    except OSError as error:
+        raise Failure(f"{folder}: {error.strerror}", USAGE) from None
+
+
+def write_rows(path: Path, rows: int) -> int:
+    """Write the file. Returns its size in bytes."""
+    with path.open("w", encoding="ascii", newline="") as file:
+        file.write(COLUMNS + "\n")
+        for number in range(rows):
+            file.write(
+                f"2013,{number % 12 + 1},{number % 28 + 1},517,515,{number % 90},830,819,{number % 70},"
+                f"UA,{number % 9000},N{number % 99999:05d},EWR,IAH,227,1400,5,15,"
+                f"2013-{number % 12 + 1:02d}-{number % 28 + 1:02d}T{number % 24:02d}:00:00Z\n"
+            )
+        return file.tell()
+
+
+async def _measure(client: Client, folder: str, rows: int, chance: random.Random) -> int:
+    spec = {
+        "source": {"plugin": "csv", "path": f"{folder}/rows.csv"},
+        "sink": {"plugin": "jsonl", "path": f"{folder}/out"},
+    }
+    task = await client.submit_task(spec)
+    control = ControlLoad(client, [task.id], chance, ending=False)
+    async with running(control):
+        while task.state not in TERMINAL:
+            await asyncio.sleep(RUN_POLL_INTERVAL)
+            task = await client.get_task(task.id)
+    await client.delete_task(task.id)  # its files are removed, and `collect verify` would miss them
+    written = task.run.records.written if task.run else 0
+    shown = {"state": task.state, "reason": task.reason, "records": f"{written:,}"}
+    seconds = task.run and measure_seconds(task.run.started_at, task.run.finished_at)
+    if seconds:
+        shown["rate"] = f"{written / seconds:,.0f} records/s ({seconds:.2f} s)"
+    print(facts({**shown, **control.report()}))
+    return OK if task.state == "succeeded" and written == rows else FAILED
+
+
+class ControlLoad:
+    """Sends control requests to random tasks. `live`: ids, a list that grows. `times`: seconds of each call,
+    by name.
+    """
+
+    def __init__(self, client: Client, live: Sequence[str], chance: random.Random, *, ending: bool) -> None:
+        """`ending`: whether tasks may also be paused and cancelled."""
+        self.client = client
+        self.live = live
+        self.chance = chance
+        self.times: dict[str, list[float]] = {}
+        self.refused = 0
+        self.ending = ending
+
+    async def run(self) -> None:
+        """Send requests until cancelled."""
+        while True:
+            if self.live:
+                await self._one(self.chance.choice(self.live[-RECENT:]))
+            await asyncio.sleep(PAUSE)
+
+    async def _one(self, ref: str) -> None:
+        client = self.client
+        match self.chance.randrange(8 if self.ending else 6):
+            case 0 | 1 | 2:
+                await self._timed("get", lambda: client.get_task(ref))
+            case 3 | 4:
+                priority = self.chance.randrange(10)
+                await self._timed("priority", lambda: client.update_task(ref, {"priority": priority}))
+            case 5:
+                await self._timed("list", lambda: client.list_tasks(limit=100))
+            case 6:
+                await self._timed("pause", lambda: client.control_task(ref, "pause"))
+                await self._timed("resume", lambda: client.control_task(ref, "resume"))
+            case _:
+                await self._timed("cancel", lambda: client.control_task(ref, "cancel"))
+
+    async def _timed(self, name: str, call: Callable[[], Awaitable[Any]]) -> None:
+        """Time one call. A refusal counts as an answer: the task may have ended already."""
+        start = perf_counter()
+        try:
+            await call()
+        except ProblemError:
+            self.refused += 1
+        self.times.setdefault(name, []).append(perf_counter() - start)
+
+    def report(self) -> dict[str, str]:
+        """p50 and p99 of all calls, and of each kind of call."""
+        every = [seconds for times in self.times.values() for seconds in times]
+        kinds = {f"  {name}": times for name, times in sorted(self.times.items())}
+        return {name: _spread(times) for name, times in {"control": every, **kinds}.items()}
+
+
+def _spread(times: Sequence[float]) -> str:
+    if not times:
+        return "none"
+    ordered = sorted(times)
+    p50, p99 = (ordered[min(len(ordered) - 1, int(len(ordered) * share))] * 1000 for share in (0.5, 0.99))
+    return f"p50 {p50:.1f} ms, p99 {p99:.1f} ms, max {ordered[-1] * 1000:.1f} ms ({len(ordered):,} calls)"
