@@ -441,7 +441,7 @@ def _new_core(
         ),
         rng=random.Random(chance.randbits(64)),
         client_id=lambda: chance.randbits(52),
-        sharded=lambda collector: bool(getattr(registry.find("collector", collector), "sharded", True)),
+        sharded=lambda collector: (source := registry.find_source(collector)) is None or source.sharded,
         load_archived=storage.batches.load,
         founded=founded,
     )

@@ -5,21 +5,19 @@ The records are always the same. The sink also serves runs that only produce dea
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from typing import Annotated
 
 import msgspec
 
 from collect_node.plugin import (
+    AppendSink,
     Batch,
+    Checkpoint,
     CollectContext,
-    CollectRequest,
-    Effect,
-    PluginContext,
-    Position,
-    RunSummary,
-    ShardPlan,
+    PluginOptions,
     SinkContext,
+    Source,
 )
 from collect_node.plugin.options import about
 
@@ -28,7 +26,7 @@ MAX_CELLS, MAX_BATCH_BYTES = 500_000, 16 << 20
 """Limits of a batch, whatever the task asks for. This source may run in the node's own process."""
 
 
-class BenchOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class BenchOptions(PluginOptions, kw_only=True):
     """With no records the task does nothing, which measures the cost of a task itself."""
 
     records: Annotated[Count, about("How many records to make.", 1000)] = 0
@@ -39,24 +37,15 @@ class BenchOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     payload: Annotated[str, about("Any text. It has no effect.", "x")] = ""
 
 
-class BenchSource:
+class BenchSource(Source[BenchOptions]):
     """Synthetic records, always the same. One shard; positions count records."""
 
-    modes = frozenset({"full"})
-    sharded = False
     counted_positions = True
     inline = True
-    Options = BenchOptions
-
-    async def initialize(self, context: PluginContext) -> None:
-        self._options: BenchOptions = context.options
-
-    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
-        return [ShardPlan(key="0")]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the batches. Record `n` holds its number in `c1`; the other columns share the remaining bytes."""
-        options = self._options
+        options = self.options
         rest = _rest(options.columns, max(options.record_bytes // options.columns - 1, 1))
         batch_bytes = min(context.batch_bytes, MAX_BATCH_BYTES)
         size = min(
@@ -78,9 +67,6 @@ class BenchSource:
             if start < options.records:
                 await asyncio.sleep(0)
 
-    async def shutdown(self) -> None:
-        """Nothing to release."""
-
 
 @functools.lru_cache(maxsize=16)
 def _rest(columns: int, width: int) -> dict[str, str]:
@@ -88,32 +74,18 @@ def _rest(columns: int, width: int) -> dict[str, str]:
     return {f"c{index}": "x" * width for index in range(2, columns + 1)}
 
 
-class DiscardOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class DiscardOptions(PluginOptions, kw_only=True):
     """This sink has no options."""
 
 
-class DiscardSink:
+class DiscardSink(AppendSink[DiscardOptions]):
     """Accepts all records and stores nothing. It stores no position either, so a crash restarts the shard."""
 
-    effect = Effect.AT_LEAST_ONCE
     modes = frozenset({"append", "replace", "upsert"})
     inline = True
-    Options = DiscardOptions
 
-    async def initialize(self, context: PluginContext) -> None:
-        """Nothing to prepare."""
-
-    async def open(self, context: SinkContext) -> Position:  # noqa: ARG002 -- the contract's
-        return None
+    async def open(self, context: SinkContext) -> Checkpoint:  # noqa: ARG002 -- the contract's
+        return Checkpoint()
 
     async def write(self, batch: Batch) -> None:
         """Drop the batch."""
-
-    async def commit(self, expected: Position, to: Position) -> None:
-        """Nothing to commit."""
-
-    async def publish(self, run: RunSummary) -> None:
-        """Nothing to publish."""
-
-    async def shutdown(self) -> None:
-        """Nothing to release."""

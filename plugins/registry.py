@@ -11,21 +11,18 @@ reports the other as broken.
 import functools
 import importlib.metadata
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
-from collect_node.plugin import Effect, Permanent
+from collect_node.plugin import Permanent, Plugin, Sink, Source, Transform
+from collect_node.plugin.base import find_fault
 from collect_node.plugin.options import nearest, schema
 
 OWN = "collect-node"
-KINDS = ("collector", "sink", "transform")
-METHODS = {
-    "collector": ("initialize", "plan", "collect", "shutdown"),
-    "sink": ("initialize", "open", "write", "commit", "publish", "shutdown"),
-    "transform": ("initialize", "apply"),
-}
-MODES = {"collector": frozenset({"full"}), "sink": frozenset({"append"})}
+BASES: dict[str, type[Plugin]] = {"collector": Source, "sink": Sink, "transform": Transform}
+"""The kinds of plugins, as the API and the wire name them, and their base classes."""
+KINDS = tuple(BASES)
 
 
 class UnknownPlugin(Permanent):
@@ -81,8 +78,10 @@ class Registry:
         known = (
             importlib.metadata.entry_points() if points is None else importlib.metadata.EntryPoints(points)
         )
-        for kind in KINDS:
-            for point in sorted(known.select(group=f"collect_node.{kind}s"), key=_precedence):
+        for kind, base in BASES.items():
+            for point in sorted(
+                known.select(group=f"collect_node.{base.__name__.lower()}s"), key=_precedence
+            ):
                 registry._register(kind, point)
         return registry
 
@@ -96,7 +95,7 @@ class Registry:
 
     def add(self, kind: str, name: str, plugin: type[Any]) -> None:
         """Register a class directly. Raises ValueError if it lacks part of the contract of its kind."""
-        if fault := fault_of(kind, plugin):
+        if fault := find_fault(plugin, BASES[kind]):
             raise ValueError(f"{kind} {name}: {fault}")
         self._entries[kind, name] = _Entry(lambda: plugin, None)
 
@@ -110,18 +109,22 @@ class Registry:
             raise UnknownPlugin(kind, name, self.names(kind), entry.error)
         return plugin
 
-    def find(self, kind: str, name: str) -> type[Any] | None:
+    def find(self, kind: str, name: str) -> type[Plugin] | None:
         """The class, or None if there is no working plugin of this name."""
         entry = self._entries.get((kind, name))
         return None if entry is None else _loaded(kind, entry)
 
-    def collector(self, name: str) -> type[Any]:
+    def find_source(self, name: str) -> type[Source] | None:
+        """Return the class, or None if there is no working source of this name."""
+        return cast("type[Source] | None", self.find("collector", name))
+
+    def collector(self, name: str) -> type[Source]:
         return self.get("collector", name)
 
-    def sink(self, name: str) -> type[Any]:
+    def sink(self, name: str) -> type[Sink]:
         return self.get("sink", name)
 
-    def transform(self, name: str) -> type[Any]:
+    def transform(self, name: str) -> type[Transform]:
         return self.get("transform", name)
 
     def names(self, kind: str) -> list[str]:
@@ -134,8 +137,7 @@ class Registry:
     def version(self, kind: str, name: str) -> str:
         """The version of the class, else that of its package, else "0"."""
         entry = self._entries[kind, name]
-        own = getattr(_loaded(kind, entry), "version", None)
-        return str(own or entry.distribution or "0")
+        return str((_loaded(kind, entry) or Plugin).version or entry.distribution or "0")
 
     def versions(self) -> dict[str, str]:
         """`kind:name` -> version of every working plugin. A node announces this list."""
@@ -160,47 +162,19 @@ class Registry:
             name=name,
             version=version,
             description=(plugin.__doc__ or "").strip().partition("\n")[0],
-            modes=sorted(modes_of(kind, plugin)),
-            effect=None if kind == "transform" else effect_of(plugin).value,
-            sharded=getattr(plugin, "sharded", True),
-            inline=getattr(plugin, "inline", False),
+            modes=sorted(plugin.modes),
+            effect=plugin.effect.value if issubclass(plugin, Source | Sink) else None,
+            sharded=plugin.sharded if issubclass(plugin, Source) else True,
+            inline=plugin.inline,
             options=schema(plugin.Options),
         )
-
-
-def modes_of(kind: str, plugin: type[Any]) -> frozenset[str]:
-    """The collection modes of a collector, or the write modes of a sink."""
-    return frozenset(getattr(plugin, "modes", MODES.get(kind, frozenset())))
-
-
-def effect_of(plugin: type[Any]) -> Effect:
-    """The effect of a collector or a sink."""
-    given_once = Effect.EXACTLY_ONCE if getattr(plugin, "replays", True) else Effect.AT_LEAST_ONCE
-    return getattr(plugin, "effect", given_once)
-
-
-def fault_of(kind: str, plugin: Any) -> str | None:
-    """How the class falls short of the contract of its kind. None: it conforms."""
-    if not isinstance(plugin, type):
-        return f"{plugin!r} is not a class"
-    options = getattr(plugin, "Options", None)
-    if not (isinstance(options, type) and issubclass(options, msgspec.Struct)):
-        return "it lacks Options, a msgspec.Struct that declares its options"
-    if not options.__struct_config__.forbid_unknown_fields:
-        return "its Options lack forbid_unknown_fields=True, so misspelt options would go unnoticed"
-    missing = [name for name in METHODS[kind] if not callable(getattr(plugin, name, None))]
-    if missing:
-        return f"it lacks {', '.join(missing)}"
-    if kind == "sink" and not isinstance(getattr(plugin, "effect", None), Effect):
-        return "it lacks effect, a collect_node.plugin.Effect"
-    return None
 
 
 def _loaded(kind: str, entry: _Entry) -> type[Any] | None:
     if entry.loaded is None and entry.error is None:
         try:
             plugin = entry.load()
-            entry.error = fault_of(kind, plugin)
+            entry.error = find_fault(plugin, BASES[kind])
             if entry.error is None:
                 schema(plugin.Options)
                 entry.loaded = plugin

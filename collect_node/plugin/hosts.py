@@ -110,11 +110,6 @@ def _walk_options(options: msgspec.Struct) -> Iterator[tuple[str, Any]]:
                 yield name, item
 
 
-def list_addresses(plugin: type[Any], options: Any) -> list[str]:
-    """List the URLs and hosts that the plugin connects to with these options."""
-    return list(getattr(plugin, "hosts", addresses)(options))
-
-
 def list_recipients(plugin: type[Any], options: Any) -> list[str]:
     """List everything that may receive a secret: the plugin's addresses, and sites that headers such as `Host` name."""
     tables = (
@@ -123,7 +118,7 @@ def list_recipients(plugin: type[Any], options: Any) -> list[str]:
     routed = [
         str(value) for table in tables for name, value in table.items() if _ROUTING_HEADER.fullmatch(name)
     ]
-    connected = list_addresses(plugin, options)
+    connected = list(plugin.list_hosts(options))
     return connected + routed if connected else []
 
 

@@ -7,9 +7,6 @@ sees every error.
 Secrets. A field of type `Secret` accepts only `{secret = NAME}`; `MaybeSecret` accepts plain text as well. Both are a
 `str` for the plugin. `decode` leaves the secret's name in the field. `resolve` puts its value there and is called only
 where the plugin runs.
-
-Options without effect. `Options` may have a method `find_ignored(usage)`, which yields `report_ignored(...)` for each
-option that the plugin would ignore. Only a submit calls it, so a task that an earlier version accepted keeps running.
 """
 
 import difflib
@@ -23,7 +20,7 @@ from urllib.parse import SplitResult, urlsplit
 
 import msgspec
 
-from collect_node.plugin import CollectError, Retryable
+from collect_node.plugin.errors import CollectError, Retryable
 from collect_node.plugin.hosts import VALID_FORMS, InvalidHost, parse_hosts
 
 Options = TypeVar("Options", bound=msgspec.Struct)
@@ -95,9 +92,15 @@ def report_ignored(field: str, condition: str, alternative: str = "") -> OptionP
     return OptionProblem(pointer=f"/{field}", message=f"has no effect {condition}", remedy=remedy)
 
 
-def find_ignored(options: Any, usage: Usage) -> list[OptionProblem]:
-    """The options that the plugin would ignore in this task."""
-    return list(options.find_ignored(usage)) if hasattr(options, "find_ignored") else []
+class PluginOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """The options of a plugin: the keys of its table in a task file."""
+
+    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- for subclasses
+        """Yield `report_ignored(...)` for each option that would have no effect. A submit then refuses the task.
+
+        Only a submit calls it, so a task that an earlier version of the plugin accepted keeps running.
+        """
+        return iter(())
 
 
 class InvalidOption(ValueError):

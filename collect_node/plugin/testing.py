@@ -25,9 +25,9 @@ import msgspec
 
 from collect_node.plugin import (
     Batch,
+    Checkpoint,
     CollectContext,
     CollectError,
-    Collector,
     CollectRequest,
     Effect,
     Permanent,
@@ -39,10 +39,11 @@ from collect_node.plugin import (
     ShardPlan,
     Sink,
     SinkContext,
+    Source,
     Transform,
 )
+from collect_node.plugin.base import find_fault
 from collect_node.plugin.tree import Tree
-from plugins.registry import fault_of, modes_of
 
 TASK = "contract"
 RUN, LATER = "2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z"
@@ -121,7 +122,7 @@ def multiset(records: Sequence[Record]) -> Mapping[bytes, int]:
 
 
 async def check_collector(
-    make: Callable[[], Collector],
+    make: Callable[[], Source],
     options: Any,
     *,
     roots: Any = None,
@@ -135,13 +136,13 @@ async def check_collector(
     `expected`: the records that the request must give, in any order. `sizes`: batch sizes to try. Small batches
     have many boundaries to resume from.
     """
-    kind = make if isinstance(make, type) else type(make())
-    assert (fault := fault_of("collector", kind)) is None, f"shape: {fault}"
+    kind = type(make())
+    assert (fault := find_fault(kind, Source)) is None, f"shape: {fault}"
     request = request or CollectRequest(task=TASK, run=RUN)
-    assert request.mode in modes_of("collector", kind), f"modes: {request.mode!r} is not among them"
+    assert request.mode in kind.modes, f"modes: {request.mode!r} is not among them"
     suite = _CollectorSuite(make, plugin_context(options, roots=roots, http=http), request)
-    plans = await suite.plan(sharded=getattr(kind, "sharded", True))
-    if not getattr(kind, "replays", True):
+    plans = await suite.plan(sharded=kind.sharded)
+    if not kind.replayable:
         return await suite.check_queue(plans[0], sizes[0], expected)
     found: list[Record] = []
     for plan in plans:
@@ -153,13 +154,13 @@ async def check_collector(
         found += whole[0]
     if expected is not None:
         assert multiset(found) == multiset(expected), "the records of all shards differ from `expected`"
-    if getattr(kind, "budgeted", False) and found:
-        assert suite.budget.taken, "collect: with budgeted = True it must await context.budget.take()"
+    if kind.limits_own_rate and found:
+        assert suite.budget.taken, "collect: with limits_own_rate = True it must await context.budget.take()"
     return found
 
 
 async def check_failure(
-    make: Callable[[], Collector],
+    make: Callable[[], Source],
     options: Any,
     *,
     roots: Any = None,
@@ -187,8 +188,8 @@ async def check_transform(
     """Check a transform: it keeps the positions, is repeatable, and leaves its input alone. Returns the new
     records.
     """
-    kind = make if isinstance(make, type) else type(make())
-    assert (fault := fault_of("transform", kind)) is None, f"shape: {fault}"
+    kind = type(make())
+    assert (fault := find_fault(kind, Transform)) is None, f"shape: {fault}"
     batch = Batch(stream="", records=copy.deepcopy(list(records)), start=None, end=len(records))
     found = []
     for _ in range(2):
@@ -204,9 +205,7 @@ async def check_transform(
 
 
 class _CollectorSuite:
-    def __init__(
-        self, make: Callable[[], Collector], context: PluginContext, request: CollectRequest
-    ) -> None:
+    def __init__(self, make: Callable[[], Source], context: PluginContext, request: CollectRequest) -> None:
         self._make = make
         self._context = context
         self._request = request
@@ -295,7 +294,7 @@ class _CollectorSuite:
             position = batch.end
             batches.append(batch)
         if stored := batches[:acknowledged]:
-            await cast("Any", collector).acknowledge(stored[-1].end)
+            await collector.acknowledge(stored[-1].end)
         await collector.shutdown()
         await collector.shutdown()
         return batches
@@ -320,15 +319,15 @@ async def check_sink(make: Callable[[], Sink], target: Callable[[str], Target], 
 
     `seeds`: how many random interleavings of two writers to try. A failure names its seed.
     """
-    kind = make if isinstance(make, type) else type(make())
-    assert (fault := fault_of("sink", kind)) is None, f"shape: {fault}"
+    kind = type(make())
+    assert (fault := find_fault(kind, Sink)) is None, f"shape: {fault}"
     first = target("chain")
-    assert first.mode in modes_of("sink", kind), f"modes: {first.mode!r} is not among them"
+    assert first.mode in kind.modes, f"modes: {first.mode!r} is not among them"
     await _SinkSuite(make, first).chain()
     await _SinkSuite(make, target("crash")).crash()
     await _SinkSuite(make, target("empty")).empty()
     await _SinkSuite(make, target("later")).later()
-    if getattr(kind, "effect", None) is Effect.EXACTLY_ONCE:
+    if kind.effect is Effect.EXACTLY_ONCE:
         await _SinkSuite(make, target("compare-and-set")).compare_and_set()
         for seed in range(seeds):
             await _SinkSuite(make, target(f"race-{seed}")).race(random.Random(seed), f"seed {seed}")
@@ -373,7 +372,7 @@ class _Writer:
 
     async def _commit(self, sink: Sink) -> None:
         try:
-            await sink.commit(self._position, self._written)
+            await sink.commit(self._position, Checkpoint(self._written))
             self._position = self._written
         except PositionMoved:
             await sink.shutdown()
@@ -394,33 +393,30 @@ class _SinkSuite:
     async def opened(self, run: str = RUN) -> tuple[Sink, Position]:
         sink = await self.made()
         target = self._target
-        position = await sink.open(
+        self.checkpoint = await sink.open(
             SinkContext(task=TASK, run=run, shard="0000", key=target.key, mode=target.mode)
         )
-        return sink, position
+        return sink, self.checkpoint.position
 
     async def chain(self) -> None:
-        """Position, `held` and `high` survive a new instance. Publishing is idempotent, on any instance."""
+        """The checkpoint survives a new instance. Publishing is idempotent, on any instance."""
         sink, position = await self.opened()
         assert position is None, f"open: a new shard has the position {position!r}; it must be None"
         await sink.write(_batch(self.records, 0, 10))
         await sink.write(_batch(self.records, 10, 25))
-        high: Any = "2013-03-01T00:00:00Z"
-        if hasattr(sink, "high"):
-            sink.high = high
-        await sink.commit(None, 25)
-        await sink.commit(25, 30)
+        max_cursor = "2013-03-01T00:00:00Z"
+        await sink.commit(None, Checkpoint(25, max_cursor=max_cursor))
+        await sink.commit(25, Checkpoint(30, max_cursor=max_cursor))
         await sink.shutdown()
         sink, position = await self.opened()
         if self._make().effect is Effect.EXACTLY_ONCE:
             assert position == 30, f"open: the position is {position!r}; the last commit stored 30"
-            assert getattr(sink, "held", 25) == 25, (
-                f"open: held is {getattr(sink, 'held', None)}; the sink stored 25 records"
-            )
-            restored = getattr(sink, "high", high)
-            assert restored == high, f"open: high is {restored!r}; the last commit stored {high!r}"
+            count, cursor = self.checkpoint.committed_records, self.checkpoint.max_cursor
+            assert not sink.verifiable or None not in (count, cursor), "open: the checkpoint is incomplete"
+            assert count in (None, 25), f"open: committed_records is {count}; the sink stored 25 records"
+            assert cursor in (None, max_cursor), f"open: max_cursor is {cursor!r}, not {max_cursor!r}"
         await sink.write(_batch(self.records, 30, 40))
-        await sink.commit(position, 40)
+        await sink.commit(position, Checkpoint(40))
         await sink.shutdown()
         await sink.shutdown()
         await self.published(self.records[:25] + self.records[30:], "chain")
@@ -434,11 +430,11 @@ class _SinkSuite:
         sink, position = await self.opened()
         assert position is None, f"open: nothing was committed, but the position is {position!r}"
         await sink.write(_batch(self.records, 0, 10))
-        await sink.commit(None, 10)
+        await sink.commit(None, Checkpoint(10))
         await sink.write(_batch(self.records, 10, 20))  # the process dies here
         rest, position = await self.opened()
         await rest.write(_batch(self.records, position or 0, 40))
-        await rest.commit(position, 40)
+        await rest.commit(position, Checkpoint(40))
         await rest.shutdown()
         await sink.shutdown()
         await self.published(self.records, "after a crash")
@@ -446,7 +442,7 @@ class _SinkSuite:
     async def empty(self) -> None:
         """Publishing accepts a shard without records, and a shard that was never opened."""
         sink, _ = await self.opened()
-        await sink.commit(None, 5)
+        await sink.commit(None, Checkpoint(5))
         await sink.shutdown()
         await self.published([], "empty", shards=("0000", "0001"))
 
@@ -457,7 +453,7 @@ class _SinkSuite:
         for run, records, expected in ((RUN, old, old), (LATER, new, kept + new)):
             sink, _ = await self.opened(run)
             await sink.write(_batch(records, 0, 20))
-            await sink.commit(None, 20)
+            await sink.commit(None, Checkpoint(20))
             await sink.shutdown()
             await self.published(expected, f"run {run}", run=run)
 
@@ -467,7 +463,7 @@ class _SinkSuite:
         second, _ = await self.opened()
         await first.write(_batch(self.records, 0, 20))
         await second.write(_batch(self.records, 0, 15))
-        await first.commit(None, 20)
+        await first.commit(None, Checkpoint(20))
         await _moved(second, None, 15, to=20)
         await second.shutdown()
         late, position = await self.opened()
@@ -476,7 +472,7 @@ class _SinkSuite:
         await _moved(late, None, 40, to=20)
         await late.shutdown()
         await first.write(_batch(self.records, 20, 40))
-        await first.commit(20, 40)
+        await first.commit(20, Checkpoint(40))
         await first.shutdown()
         await self.published(self.records, "compare-and-set")
 
@@ -516,7 +512,7 @@ class _SinkSuite:
 
 async def _moved(sink: Sink, expected: Position, wanted: Position, *, to: Position) -> None:
     try:
-        await sink.commit(expected, wanted)
+        await sink.commit(expected, Checkpoint(wanted))
     except PositionMoved as moved:
         found = moved.position
     else:

@@ -11,7 +11,7 @@ from node.cli.session import Flag
 
 SHARED = ("README.md", "pyproject.toml", "__init__.py", "tests/__init__.py")
 """Files of `plugins.starter` that both kinds of packages get."""
-WORDS = {"collectors": "sinks", "source": "sink", "Source": "Sink"}
+WORDS = {"source": "sink", "Source": "Sink"}
 """The words to replace in the shared files when the package is for a sink."""
 NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 

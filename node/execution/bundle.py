@@ -11,18 +11,18 @@ point. It costs a second read of the source, so sources that cannot be read agai
 import asyncio
 import functools
 from collections.abc import AsyncIterator
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, PositionMoved, RecordError, RecordsRefused, Sink, VerifiableSink
+from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Source
 from node.core.protocol.jobs import Bundle, Counts, JobKey, Report
 from node.execution.job import failed
 from node.execution.loop import Control, StopReason
 from node.execution.pipeline import finish
 from node.execution.plugins import JobPlugins, PluginHost
-from node.execution.sink_check import SinkConflict, is_verifiable, verify_sink
+from node.execution.sink_check import SinkConflict, verify_sink
 from node.spec.effective import Shape
 
 _EMPTY = Batch("", [], None, None)
@@ -30,8 +30,10 @@ _EMPTY = Batch("", [], None, None)
 
 def is_simple(plugins: JobPlugins, host: PluginHost) -> bool:
     """Whether a job of this shape can do without a pipeline."""
-    acknowledges = getattr(host.registry.collector(plugins.source), "acknowledge", None)
-    return len(plugins.spec.sink) == 1 and not plugins.spec.transform and plugins.replays and not acknowledges
+    acknowledges = host.registry.collector(plugins.source).acknowledge is not Source.acknowledge
+    return (
+        len(plugins.spec.sink) == 1 and not plugins.spec.transform and plugins.replayable and not acknowledges
+    )
 
 
 class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
@@ -68,7 +70,6 @@ class BundleRun:
         self._collector = host.registry.collector(plugins.source)
         self._shape = Shape(bundle.first.spec, self._collector)
         self._sink, self._sink_setup = plugins.sink_setup(0)
-        self._verifiable = is_verifiable(self._sink)
         self._source_setup = plugins.source_setup()[1]
         self._to_open = plugins.sink_context(0)
         self._to_collect = plugins.collect_context(None)
@@ -137,12 +138,12 @@ class BundleRun:
 
     async def _collect(self, task: str, stream: str, options: Any) -> bool:
         """Write the records to the sink. False if the member is not ordinary."""
-        sink: Sink = self._sink()
+        sink = self._sink()
         await sink.initialize(self._sink_setup)
         try:
-            if self._verifiable:
-                await verify_sink(self.plugins, 0, cast("VerifiableSink", sink), task=task)
-            if await sink.open(replace(self._to_open, task=task, stream=stream)) is not None:
+            if sink.verifiable:
+                await verify_sink(self.plugins, 0, sink, task=task)
+            if (await sink.open(replace(self._to_open, task=task, stream=stream))).position is not None:
                 return False
             batch = await self._read(task, options)
             if batch is None or self.control.stop_reason is not None:
@@ -150,7 +151,7 @@ class BundleRun:
             if batch is not _EMPTY:
                 await sink.write(batch)
                 self.control.shielded = True
-                await sink.commit(None, batch.end)
+                await sink.commit(None, Checkpoint(batch.end))
                 self._committed = batch
         except (RecordError, RecordsRefused, PositionMoved, SinkConflict):
             return False
@@ -176,7 +177,7 @@ class BundleRun:
             return None
 
     async def _publish(self, task: str, records: int) -> None:
-        sink: Sink = self._sink()
+        sink = self._sink()
         await sink.initialize(self._sink_setup)
         try:
             await sink.publish(replace(self._to_publish, task=task, records=records))

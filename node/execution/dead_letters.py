@@ -19,14 +19,12 @@ import msgspec
 from collect_node.plugin import (
     Batch,
     CollectContext,
-    CollectRequest,
     Permanent,
-    PluginContext,
     Position,
     Record,
     RecordError,
     Rejected,
-    ShardPlan,
+    Source,
 )
 from node.core.protocol.jobs import DeadLetter
 from node.execution.secrets import clean, scrub, scrub_record
@@ -180,7 +178,7 @@ def _storable(value: Any) -> Any:
     return value
 
 
-class ReplaySource:
+class ReplaySource(Source):
     """The source of a replay: yields the records of dead letters, at positions 1 to n.
 
     Each record is a batch of its own, so the position of a dead letter that is rejected again begins with its
@@ -194,12 +192,6 @@ class ReplaySource:
     def __init__(self, records: Sequence[Any], stream: str) -> None:
         self._records = records
         self._stream = stream
-
-    async def initialize(self, context: PluginContext) -> None:
-        pass
-
-    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- nothing to ask
-        return [ShardPlan(key="0")]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         done: int | None = context.resume
@@ -215,6 +207,3 @@ class ReplaySource:
                 ]
                 yield Batch(self._stream, [], done, number, rejected=rejected)
             done = number
-
-    async def shutdown(self) -> None:
-        pass

@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import (
+    Checkpoint,
     CollectError,
     Effect,
     Permanent,
@@ -26,6 +27,7 @@ from collect_node.plugin import (
     Retryable,
     ShardPlan,
     Sink,
+    Source,
 )
 from collect_node.plugin.erasure import Erasure
 from node.core.protocol.jobs import FixedPlan, Job, Report, missing_cursor, position_digest, unusable
@@ -34,7 +36,7 @@ from node.execution.pipeline import Pipeline
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.progress import Progress
 from node.execution.secrets import clean, scrub
-from node.execution.sink_check import ShardsLost, SinkConflict, is_verifiable, require_shards, verify_sink
+from node.execution.sink_check import ShardsLost, SinkConflict, require_shards, verify_sink
 from node.execution.trial import short_sample
 
 LONGEST_MESSAGE = 1000
@@ -162,12 +164,12 @@ class JobRun:
         with contextlib.suppress(CollectError, TimeoutError):
             for index in range(len(self.plugins.spec.sink)):
                 self.plugins.sink_setup(index)
-            if not hasattr(self.plugins.source_setup()[0], "warm"):
+            if self.plugins.source_setup()[0].warm_up is Source.warm_up:
                 return
-            collector: Any = await self.plugins.collector()
+            collector = await self.plugins.collector()
             try:
                 async with asyncio.timeout(LONGEST_WARMING):
-                    await collector.warm()
+                    await collector.warm_up()
             finally:
                 await collector.shutdown()
 
@@ -180,12 +182,9 @@ class JobRun:
         self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
         sink = await self.plugins.sink(index)
         try:
-            if not hasattr(sink, "erase"):
-                raise Permanent("it cannot delete records; delete them where it has sent them", code="plugin")
             erasure = msgspec.convert(self.job.notes["erasure"], Erasure)
-            records, remains = int(await sink.erase(erasure)), []
-            if erasure.values and hasattr(sink, "find_remains"):
-                remains = await sink.find_remains(erasure)
+            records = int(await sink.erase_records(erasure))
+            remains = await sink.find_remains(erasure) if erasure.values else []
             return {"records": records, "remains": remains}
         finally:
             await sink.shutdown()
@@ -200,7 +199,7 @@ class JobRun:
         if plans is None:
             return self._ended()
         _check(plans)
-        plan = FixedPlan(tuple(plans), self.job.since, getattr(collector, "notes", {}))
+        plan = FixedPlan(tuple(plans), self.job.since, dict(collector.source_state))
         await self._create_verified_sinks()
         plan = await self._agreed(plan)
         return {"state": "planned", "plans": plan.shards, "since": plan.since, "notes": plan.notes}
@@ -217,10 +216,10 @@ class JobRun:
             if sink.effect is not Effect.EXACTLY_ONCE:
                 continue
             self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
-            known = await sink.open(self.plugins.sink_context(index, shard="plan"))
+            known = (await sink.open(self.plugins.sink_context(index, shard="plan"))).position
             if known is None:
                 try:
-                    await sink.commit(None, msgspec.to_builtins(plan))
+                    await sink.commit(None, Checkpoint(msgspec.to_builtins(plan)))
                 except PositionMoved as moved:
                     known = moved.position
             return plan if known is None else msgspec.convert(known, FixedPlan)
@@ -261,7 +260,7 @@ class JobRun:
             self._step = f"sink {chosen['plugin']}"
             sink = await self.plugins.sink(index)
             self._sinks += (sink,)
-            if is_verifiable(sink):
+            if sink.verifiable:
                 await verify_sink(self.plugins, index, sink)
                 await require_shards(self.plugins, index, sink, self._reported_positions())
 

@@ -21,16 +21,17 @@ source, `tick` commits in the background.
 import asyncio
 import math
 import sys
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 
 from collect_node.plugin import (
     Batch,
+    Checkpoint,
     CollectError,
-    Collector,
     Permanent,
     Position,
     PositionMoved,
     Retryable,
+    Source,
 )
 from node.core.protocol.jobs import DeadLetter, Report
 from node.execution.dead_letters import DeadLetters
@@ -68,7 +69,7 @@ class Pipeline:
         self._source_step = f"source {plugins.source}"
         self._step = ""
         self._sinks = ShardSinks(plugins)
-        self._collector: Collector | None = None
+        self._collector: Source | None = None
         self._transforms = ShardTransforms(plugins)
         self._background_commit: asyncio.Task[None] | None = None
         self._read_to: Position = None
@@ -134,9 +135,10 @@ class Pipeline:
         self._step, self._first = "", True
         await self._sinks.open()
         self._lap("sinks")
-        went_back = self._sinks.held is not None and self._has_lost_commits(self._sinks.held)
-        self.progress.opened(self._sinks.held, self._sinks.high)
-        if went_back and not self._plugins.replays:
+        stored = self._sinks.opened_at
+        went_back = stored.committed_records is not None and self._has_lost_commits(stored.committed_records)
+        self.progress.opened(stored.committed_records, stored.max_cursor)
+        if went_back and not self._plugins.replayable:
             raise explain_lost_commits(self._plugins)
         if self._plugins.job.key.kind == "shard":  # not solo jobs: they may be tiny and many
             self.progress.report(self._now())
@@ -166,7 +168,7 @@ class Pipeline:
         """
         least = self._sinks.least
         unreported = self._first and least is not None and not self._plugins.job.letters
-        return self.progress.position if unreported and self._plugins.steady else least
+        return self.progress.position if unreported and self._plugins.deterministic else least
 
     async def _reading(self, resume: Position) -> None:
         """Read the source from `resume` until it ends or the job must stop, and commit what was written."""
@@ -177,7 +179,7 @@ class Pipeline:
             self.progress.position = resume
         self._step = self._source_step
         self._collector = collector = await self._plugins.collector()
-        stream = collector.collect(self._plugins.collect_context(resume, structs=self._sinks.structs))
+        stream = collector.collect(self._plugins.collect_context(resume, structs=self._sinks.accepts_structs))
         try:
             while (batch := await self._next(stream)) is not None:
                 await self._take(batch)
@@ -237,7 +239,7 @@ class Pipeline:
         self._sinks.join(batch.start, self.progress.letters)
         if self._first:
             self.progress.read(batch, self._step)
-        if self._sinks.moving or (self._first and self._sinks.high is None):
+        if self._sinks.moving or (self._first and self._sinks.opened_at.max_cursor is None):
             self.progress.follow(batch)
         passed, skipped = self._transformed(batch) if self._plugins.spec.transform else (batch, 0)
         self._step = ""
@@ -255,8 +257,8 @@ class Pipeline:
             now - self._committed_at >= cadence.commit_seconds
             or self._bytes >= cadence.commit_bytes
             or len(self.progress.letters.open) >= cadence.commit_letters
-            or self._sinks.full
-            or getattr(self._collector, "full", False)
+            or self._sinks.needs_commit
+            or (self._collector is not None and self._collector.needs_commit)
         ):
             await self._commit(last=False)
         elif self.progress.due(now):
@@ -294,7 +296,7 @@ class Pipeline:
         self._lap("transforms")
         if self._first:
             self.progress.left_out(passed.dropped)
-            self.progress.found(self._transforms.found)
+            self.progress.found(self._transforms.new_fields)
         return passed, max(0, len(batch.records) - (letters.made - dead) - len(passed.records))
 
     async def _keep(self) -> None:
@@ -327,10 +329,9 @@ class Pipeline:
             self._step = ""
 
         await store_new_letters(0)
-        await self._sinks.commit(to, self.progress.open_high, store_new_letters)
-        acknowledge = getattr(self._collector, "acknowledge", None)
-        if acknowledge is not None:
-            await acknowledge(to)
+        await self._sinks.commit(Checkpoint(to, max_cursor=self.progress.open_high), store_new_letters)
+        if self._collector is not None:
+            await self._collector.acknowledge(to)
         self._committed_at = now = self._now()
         self.progress.committed(to, moved=self._sinks.complete, stored=stored)
         if not last:
@@ -365,6 +366,5 @@ class Pipeline:
 
 async def finish(stream: AsyncIterator[Batch]) -> None:
     """Close the generator, so that it releases its files before its collector shuts down."""
-    close = getattr(stream, "aclose", None)
-    if close is not None:
-        await close()
+    if isinstance(stream, AsyncGenerator):
+        await stream.aclose()

@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
 import msgspec
 
@@ -12,11 +12,11 @@ from collect_node.plugin import (
     NO_CACHE,
     Budget,
     CollectContext,
-    Collector,
     CollectRequest,
     Metrics,
     Network,
     Permanent,
+    Plugin,
     PluginContext,
     Position,
     Program,
@@ -26,6 +26,7 @@ from collect_node.plugin import (
     ShardPlan,
     Sink,
     SinkContext,
+    Source,
     Transform,
 )
 from collect_node.plugin.hosts import REMEDY, list_recipients, refusal
@@ -73,9 +74,9 @@ def decode(spec: bytes) -> TaskSpec:
 class Registry(Protocol):
     """Finds plugin classes by name. Raises Permanent for a plugin that this node does not have."""
 
-    def collector(self, name: str) -> type[Any]: ...
-    def sink(self, name: str) -> type[Any]: ...
-    def transform(self, name: str) -> type[Any]: ...
+    def collector(self, name: str) -> type[Source]: ...
+    def sink(self, name: str) -> type[Sink]: ...
+    def transform(self, name: str) -> type[Transform]: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -138,15 +139,15 @@ class JobPlugins:
         self.source = str(self.spec.source["plugin"])
         self.stream = str(self.spec.source.get("stream", ""))
 
-    async def collector(self) -> Collector:
+    async def collector(self) -> Source:
         if self.job.letters:
-            return cast("Collector", ReplaySource(self.job.letters, self.stream))
+            return ReplaySource(self.job.letters, self.stream)
         kind, context = self.source_setup()
-        collector: Collector = kind()
+        collector = kind()
         await collector.initialize(context)
         return collector
 
-    def source_setup(self) -> tuple[type[Any], PluginContext]:
+    def source_setup(self) -> tuple[type[Source], PluginContext]:
         """The class of the source, and what to initialize it with."""
         kind = self._host.registry.collector(self.source)
         context, key = self._context(kind, self.spec.source, _WORDS, self.budget), self.spec.limits.rate_key
@@ -161,11 +162,11 @@ class JobPlugins:
 
     async def sink(self, index: int) -> Sink:
         kind, context = self.sink_setup(index)
-        sink: Sink = kind()
+        sink = kind()
         await sink.initialize(context)
         return sink
 
-    def sink_setup(self, index: int) -> tuple[type[Any], PluginContext]:
+    def sink_setup(self, index: int) -> tuple[type[Sink], PluginContext]:
         chosen = self.spec.sink[index]
         kind = self._host.registry.sink(str(chosen["plugin"]))
         return kind, self._context(kind, chosen, _SINK_WORDS, _UNLIMITED)
@@ -175,8 +176,8 @@ class JobPlugins:
         kind = self._host.registry.transform(str(chosen["plugin"]))
         transform = kind()
         context = self._context(kind, chosen, _WORDS, _UNLIMITED)
-        await transform.initialize(msgspec.structs.replace(context, known=self.job.known))
-        return cast("Transform", transform)
+        await transform.initialize(msgspec.structs.replace(context, known_fields=self.job.known))
+        return transform
 
     def pace(self, rate: float) -> None:
         """Change the rate limit of a running job. A job that started without a limit stays unlimited."""
@@ -193,17 +194,17 @@ class JobPlugins:
         """Whether the pipeline applies the rate limit per record, because the source does not apply it itself."""
         if not self.job.rate or self.job.letters:
             return False
-        return not getattr(self._host.registry.collector(self.source), "budgeted", False)
+        return not self._host.registry.collector(self.source).limits_own_rate
 
     @property
-    def replays(self) -> bool:
+    def replayable(self) -> bool:
         """Whether the source can be read again from an earlier position."""
-        return bool(self.job.letters) or getattr(self._host.registry.collector(self.source), "replays", True)
+        return bool(self.job.letters) or self._host.registry.collector(self.source).replayable
 
     @property
-    def steady(self) -> bool:
+    def deterministic(self) -> bool:
         """Whether the source yields the same batches when it is read again."""
-        return getattr(self._host.registry.collector(self.source), "steady", True)
+        return self._host.registry.collector(self.source).deterministic
 
     async def store_letters(self, letters: Sequence[DeadLetter]) -> bool:
         """Write dead letters to the task's ledger. False: the reports must carry them instead. Raises Retryable."""
@@ -233,8 +234,8 @@ class JobPlugins:
             ranges=job.ranges,
             since=None if job.since is None else msgspec.structs.replace(job.since, keyed=keyed),
             hints=job.hints,
-            notes=job.notes,
-            replaced=job.replaced,
+            source_state=job.notes,
+            replaced_positions=job.replaced,
         )
 
     def collect_context(self, resume: Position, *, structs: bool = False) -> CollectContext:
@@ -247,7 +248,7 @@ class JobPlugins:
             token=self.job.token,
             batch_records=records,
             batch_bytes=size,
-            structs=structs and not self.spec.transform and self.job.since is None,
+            accepts_structs=structs and not self.spec.transform and self.job.since is None,
         )
 
     def summary(self, index: int, shards: Sequence[str], records: int) -> RunSummary:
@@ -294,7 +295,7 @@ class JobPlugins:
         return records, min(size, MAX_TENANT_BATCH_BYTES) if self.spec.isolated else size
 
     def _options(
-        self, kind: type[Any], chosen: Mapping[str, Any], words: frozenset[str]
+        self, kind: type[Plugin], chosen: Mapping[str, Any], words: frozenset[str]
     ) -> tuple[Any, SecretHosts]:
         """The options of a plugin, and the secrets in them."""
         given = {key: value for key, value in chosen.items() if key not in words}
@@ -323,7 +324,7 @@ class JobPlugins:
         return value
 
     def _context(
-        self, kind: type[Any], chosen: Mapping[str, Any], words: frozenset[str], budget: Budget
+        self, kind: type[Plugin], chosen: Mapping[str, Any], words: frozenset[str], budget: Budget
     ) -> PluginContext:
         host, plugin = self._host, str(chosen["plugin"])
         options, secrets = self._options(kind, chosen, words)

@@ -110,7 +110,7 @@ class Progress:
         """Include the batch in the highest value of the incremental field."""
         if (field := self._field) is not None:
             values = (value_of(record, field) for record in batch.records)
-            self._open_high = self._open_high.over(values if batch.high is None else [batch.high])
+            self._open_high = self._open_high.over(values if batch.max_cursor is None else [batch.max_cursor])
 
     def passed(self, *, written: int, skipped: int) -> None:
         """Count a batch that the sinks have taken."""
@@ -119,7 +119,7 @@ class Progress:
 
     def open_letters(self) -> list[DeadLetter]:
         """The dead letters of uncommitted batches."""
-        steady = self._job.letters or (self._plugins.steady and self._plugins.replays)
+        steady = self._job.letters or (self._plugins.deterministic and self._plugins.replayable)
         return self.letters.open if steady else with_digests(self.letters.open, self.start)
 
     def committed(self, to: Position | None, *, moved: bool, stored: bool) -> None:

@@ -12,7 +12,7 @@ import itertools
 import os
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -362,14 +362,14 @@ class Runner:
     def _is_inline(self, plugins: JobPlugins) -> bool:
         """Whether all plugins of the job may run on this event loop."""
         spec, registry, kind = plugins.spec, self._registry, plugins.job.key.kind
-        if kind != "publish" and not plugins.job.letters and not _inline(registry.collector(plugins.source)):
+        if kind != "publish" and not plugins.job.letters and not registry.collector(plugins.source).inline:
             return False
         if kind == "plan":
             return True
         for sink in spec.sink:
-            if not _inline(registry.sink(str(sink["plugin"]))):
+            if not registry.sink(str(sink["plugin"])).inline:
                 return False
-        return all(_inline(registry.transform(str(step["plugin"]))) for step in spec.transform)
+        return all(registry.transform(str(step["plugin"])).inline for step in spec.transform)
 
     def _request_stop(self, entry: _Entry, reason: StopReason) -> None:
         entry.stop_reason = reason
@@ -404,7 +404,3 @@ class Runner:
                 entry.job_run.tick(now)
         self._pool.tick(loop.time())
         self._timer = loop.call_later(TICK, self._tick)
-
-
-def _inline(plugin: type[Any]) -> bool:
-    return bool(getattr(plugin, "inline", False))

@@ -2,7 +2,7 @@
 
 The mesh keeps a task's cursor and the sink keeps its records, so either can go back in time without the other. Every
 run therefore compares them twice: before it stores anything, and again before it is published. `find_conflict` makes
-the decision. Sinks only report facts, through `collect_node.plugin.VerifiableSink`; other sinks are not checked.
+the decision. Sinks only report facts, and only if they are `verifiable`.
 
     foreign   The sink was written by another task with the same id. Ids derive from names and the first run is always
               "0-submit", so the sink would take the other task's run for this one.
@@ -17,11 +17,10 @@ Before publishing, `require_shards` also compares the position of each finished 
 
 import datetime as dt
 from collections.abc import Mapping
-from typing import Any, TypeGuard
 
 import msgspec
 
-from collect_node.plugin import Permanent, Retryable, SinkHistory, VerifiableSink
+from collect_node.plugin import Permanent, Retryable, Sink, SinkHistory
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, TaskPast, position_digest
 from node.execution.plugins import JobPlugins
@@ -186,11 +185,7 @@ def _describe_loss(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) ->
     )
 
 
-def is_verifiable(sink: Any) -> TypeGuard[VerifiableSink]:
-    return hasattr(sink, "read_history")  # `isinstance` with a Protocol is slow
-
-
-async def verify_sink(plugins: JobPlugins, index: int, sink: VerifiableSink, *, task: str = "") -> None:
+async def verify_sink(plugins: JobPlugins, index: int, sink: Sink, *, task: str = "") -> None:
     """Check the sink against the task's past, and store the task's identity there. Raises SinkConflict.
 
     `task`: the id of a member of a bundle.
@@ -216,7 +211,7 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: VerifiableSink, *, 
         )
 
 
-async def _read_facts(plugins: JobPlugins, index: int, sink: VerifiableSink, task: str) -> SinkFacts:
+async def _read_facts(plugins: JobPlugins, index: int, sink: Sink, task: str) -> SinkFacts:
     job, spec, past = plugins.job, plugins.spec, plugins.job.past
     assert past is not None
     history = await sink.read_history(task)
@@ -234,8 +229,8 @@ async def _read_facts(plugins: JobPlugins, index: int, sink: VerifiableSink, tas
         identity=identity,
         missing=missing,
         has_leftovers=has_leftovers,
-        deduplicates=spec.sink[index].get("mode") == "upsert" or not plugins.replays,
-        replayable=plugins.replays,
+        deduplicates=spec.sink[index].get("mode") == "upsert" or not plugins.replayable,
+        replayable=plugins.replayable,
     )
 
 
@@ -247,9 +242,7 @@ def _decode_identity(text: str) -> TaskIdentity | None:
         return None
 
 
-async def require_shards(
-    plugins: JobPlugins, index: int, sink: VerifiableSink, reported: Mapping[str, int]
-) -> None:
+async def require_shards(plugins: JobPlugins, index: int, sink: Sink, reported: Mapping[str, int]) -> None:
     """Raise ShardsLost unless the sink has every shard at the position that the shard reported.
 
     `reported`: shard -> `position_digest`. A queue cannot deliver lost records again, so it raises SinkConflict.
@@ -257,16 +250,16 @@ async def require_shards(
     job, past = plugins.job, plugins.job.past
     if past is None or not reported:
         return
-    if not plugins.replays and (past.accept_sink or index < len(plugins.spec.sink) - 1):
+    if not plugins.replayable and (past.accept_sink or index < len(plugins.spec.sink) - 1):
         return  # with a queue, only the last sink is certain to be at the reported position
-    positions = await sink.verify_shards(plugins.sink_context(index), [*reported], discard=plugins.replays)
+    positions = await sink.verify_shards(plugins.sink_context(index), [*reported], discard=plugins.replayable)
     lost = [shard for shard, digest in reported.items() if position_digest(positions.get(shard)) != digest]
     if not lost:
         return
     history = await sink.read_history(job.key.task)
     if (history.generation, history.run) > (job.generation, job.sink_run):
         return  # a newer run has cleaned up after this one; `publish` decides what that means
-    if not plugins.replays:
+    if not plugins.replayable:
         raise explain_lost_commits(plugins)
     error = ShardsLost(lost)
     await plugins.alert(f"sink {plugins.spec.sink[index]['plugin']}: {error}")
@@ -285,7 +278,7 @@ def _explain(plugins: JobPlugins, conflict: Conflict, generation: int) -> SinkCo
     if spec.name and spec.tenant != "default":
         command += f" --tenant {spec.tenant}"
     sentences = [conflict.reason]
-    if plugins.replays:
+    if plugins.replayable:
         refresh = "collect everything again and replace its records"
         if spec.mode == "range":
             refresh = "collect the task's current range again and delete the records of all other ranges"

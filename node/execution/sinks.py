@@ -19,10 +19,10 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Batch, Permanent, Position, RecordError, RecordsRefused, Sink
+from collect_node.plugin import Batch, Checkpoint, Permanent, Position, RecordError, RecordsRefused, Sink
 from node.execution.dead_letters import DeadLetters, RejectStep
 from node.execution.plugins import JobPlugins
-from node.execution.sink_check import is_verifiable, verify_sink
+from node.execution.sink_check import verify_sink
 
 
 class ShardSink:
@@ -58,14 +58,14 @@ class ShardSink:
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
         """Write the batch without the records that the sink rejects. Returns how many records it took."""
         taken, rejects = await self._give(self.plugin.write, batch, letters)
-        if getattr(self.plugin, "refuses_at_commit", False):
+        if self.plugin.refuses_at_commit:
             self._uncommitted.append(rejects or RejectStep(letters, batch, self.step, self.ordinal))
         return taken
 
-    async def commit(self, to: Position) -> int:
+    async def commit(self, to: Checkpoint) -> int:
         """Commit, unless the sink refuses records. These become dead letters; returns how many there are."""
         try:
-            if not same(self.position, to):
+            if not same(self.position, to.position):
                 await self.plugin.commit(self.position, to)
         except RecordsRefused as refused:
             errors = {id(error.record): error for error in refused.errors}
@@ -75,14 +75,13 @@ class ShardSink:
                     f"faulty plugin: it rejected a record that it did not receive ({refused})", code="plugin"
                 ) from refused
             return count
-        self.position, self._uncommitted = to, []
+        self.position, self._uncommitted = to.position, []
         return 0
 
     async def check_earlier(self, batch: Batch) -> None:
         """Collect the records that the sink rejects in a batch before its position, without writing."""
-        check = getattr(self.plugin, "check", None)
-        if check is not None and self.earlier_rejects is not None:
-            await self._give(check, batch, self.earlier_rejects)
+        if self.earlier_rejects is not None:
+            await self._give(self.plugin.check_batch, batch, self.earlier_rejects)
 
     def adopt_earlier(self, letters: DeadLetters) -> None:
         """Count the rejects collected so far: they come from exactly the batches that the sink has committed."""
@@ -111,10 +110,8 @@ class ShardSinks:
         self._plugins = plugins
         self._all: list[ShardSink] = []
         self.step = ""
-        self.held: int | None = None
-        """Records that the last sink held when it was opened, if it knows."""
-        self.high: Any = None
-        """The highest value of the incremental field that the last sink stored with its position, if it does that."""
+        self.opened_at = Checkpoint()
+        """What the last sink had committed when it was opened."""
 
     async def open(self) -> None:
         spec = self._plugins.spec
@@ -127,11 +124,10 @@ class ShardSinks:
             )
             sink = ShardSink(plugin, self.step, 1 + len(spec.transform) + index, earlier_rejects)
             self._all.append(sink)
-            if is_verifiable(plugin):
+            if plugin.verifiable:
                 await verify_sink(self._plugins, index, plugin)
-            sink.position = await plugin.open(self._plugins.sink_context(index))
-        self.held = getattr(self._all[-1].plugin, "held", None)
-        self.high = getattr(self._all[-1].plugin, "high", None)
+            self.opened_at = await plugin.open(self._plugins.sink_context(index))
+            sink.position = self.opened_at.position
 
     @property
     def positions(self) -> list[Position]:
@@ -147,7 +143,7 @@ class ShardSinks:
         for sink in self._all:
             if sink.fed or sink.finished:
                 continue
-            if not self._plugins.replays or same(sink.position, start):
+            if not self._plugins.replayable or same(sink.position, start):
                 sink.fed = True
                 sink.adopt_earlier(letters)
 
@@ -171,14 +167,14 @@ class ShardSinks:
         return self._all[-1].fed
 
     @property
-    def full(self) -> bool:
+    def needs_commit(self) -> bool:
         """A sink cannot hold more records without a commit."""
-        return any(sink.fed and getattr(sink.plugin, "full", False) for sink in self._all)
+        return any(sink.fed and sink.plugin.needs_commit for sink in self._all)
 
     @property
-    def structs(self) -> bool:
+    def accepts_structs(self) -> bool:
         """All sinks take structs in place of dicts."""
-        return all(getattr(sink.plugin, "structs", False) for sink in self._all)
+        return all(sink.plugin.accepts_structs for sink in self._all)
 
     @property
     def complete(self) -> bool:
@@ -198,21 +194,15 @@ class ShardSinks:
                 await sink.check_earlier(batch)
         return taken
 
-    async def commit(self, to: Position, high: Any, on_refused: Callable[[int], Awaitable[None]]) -> None:
+    async def commit(self, to: Checkpoint, on_refused: Callable[[int], Awaitable[None]]) -> None:
         """Commit in the order of the spec. Raises PositionMoved.
 
-        Args:
-            to: The new position.
-            high: Stored by sinks that support it.
-            on_refused: Called when a sink has refused records, before its commit is repeated without them. It gets the
-                number of records that no longer count as written.
-
+        `on_refused` is called when a sink has refused records, before its commit is repeated without them. It gets the
+        number of records that no longer count as written.
         """
         for sink in self._all:
             if sink.fed:
                 self.step = sink.step
-                if hasattr(sink.plugin, "high"):
-                    sink.plugin.high = high
                 while refused := await sink.commit(to):
                     await on_refused(refused if sink is self._all[-1] else 0)
 

@@ -26,9 +26,9 @@ class ShardTransforms:
         self.step = ""
 
     @property
-    def found(self) -> Fields:
+    def new_fields(self) -> Fields:
         """The fields that no published run has found."""
-        return functools.reduce(united, (getattr(transform, "found", {}) for transform in self._all), {})
+        return functools.reduce(united, (transform.new_fields for transform in self._all), {})
 
     def apply(self, batch: Batch, letters: DeadLetters) -> Batch:
         """The changed batch. Its `dropped` is what the transforms left out, not the source.

@@ -56,13 +56,12 @@ async def sample(job: JobPlugins, most: int, *, within: float, queues: bool) -> 
     found = Sample(source=job.source)
     try:
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(within) as limit:
-            collector: Any = await job.collector()
+            collector = await job.collector()
             stack.push_async_callback(collector.shutdown)
-            if hasattr(collector, "check"):
-                await collector.check()
+            await collector.check_connection()
             plans = await collector.plan(job.request())
             found.shards = len(plans)
-            if queues or job.replays:
+            if queues or job.replayable:
                 await _read(found, collector, job, plans, most)
             else:
                 found.note = QUEUE

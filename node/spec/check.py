@@ -13,7 +13,8 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
-from collect_node.plugin.options import Usage, find_ignored
+from collect_node.plugin import PluginOptions, Source
+from collect_node.plugin.options import Usage
 from collect_node.plugin.tree import fixed, is_pattern, matches
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import NAME, TASK_NAME, NewTask, PlacementSpec, TaskSpec
@@ -68,7 +69,7 @@ class Precedent(msgspec.Struct, frozen=True):
     def check(self, text: bytes) -> Checked | None:
         """None if this JSON text needs the full check. Paths, programs and secrets always do."""
         if (found := self.shape.source_of(text)) is None or (
-            self.usage and find_ignored(found[1], self.usage)
+            self.usage and list(found[1].find_ignored(self.usage))
         ):
             return None
         spec = msgspec.structs.replace(self.spec, source=found[0])
@@ -141,11 +142,14 @@ class SpecChecker:
     def _precedent(self, text: bytes, checked: Checked) -> Precedent | None:
         collector = self._plugins.registry.collector(checked.spec.source["plugin"])
         names_more = (
-            hasattr(collector, "paths") or b'"secret"' in checked.data or b'"program"' in checked.data
+            collector.list_paths is not Source.list_paths
+            or b'"secret"' in checked.data
+            or b'"program"' in checked.data
         )
         if checked.name is not None or names_more:
             return None
-        usage = describe_usage(checked.spec) if hasattr(collector.Options, "find_ignored") else None
+        can_ignore = collector.Options.find_ignored is not PluginOptions.find_ignored
+        usage = describe_usage(checked.spec) if can_ignore else None
         try:
             return Precedent(Shape(text, collector), checked.spec, usage)
         except RecursionError:  # the text has a key twice, and the first value was not checked
@@ -309,9 +313,9 @@ def _reads_itself(source: Any, sink: Any) -> bool:
     return matches(target if one_file else f"{target}/0{suffixes[0]}", pattern)
 
 
-def _check_cursor(spec: TaskSpec, source: type[Any] | None, problems: Problems) -> None:
+def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: Problems) -> None:
     """A source that tracks what is new on its own needs no incremental field."""
-    continues = getattr(source, "continues", False)
+    continues = source is not None and source.resumes_last_run
     if continues and spec.incremental is not None:
         problems.add(
             "/incremental",
@@ -321,14 +325,14 @@ def _check_cursor(spec: TaskSpec, source: type[Any] | None, problems: Problems) 
     if (
         spec.mode == "incremental"
         and spec.incremental is None
-        and not (continues or hasattr(source, "notes"))
+        and not (continues or (source or Source).tracks_changes)
     ):
         require_section("incremental", problems)
 
 
-def _check_sharing(spec: TaskSpec, source: type[Any] | None, problems: Problems) -> None:
+def _check_sharing(spec: TaskSpec, source: type[Source] | None, problems: Problems) -> None:
     """The tasks NAME.SINK read the same source, so it must give its records to each of them."""
-    if "." in (spec.name or "") and not getattr(source, "replays", True):
+    if "." in (spec.name or "") and not (source or Source).replayable:
         problems.add(
             "/source/plugin",
             "gives each record only once, so each of the 'sinks' would get a part of the records",

@@ -3,27 +3,26 @@
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+from collect_node.plugin import Transform
 from collect_node.plugin.options import decode
 from collect_node.schema.spec import PluginTable
 from node.spec.problems import Problems, shown
-
-Origin = Callable[[Any, str], str]
 
 NEEDED = ("key", "partition", "columns")
 """The options of sinks that name fields. In `partition`, a time unit may follow the name."""
 
 
 class Step(NamedTuple):
-    """A transform. `origin`: see `collect_node.plugin`; None if it does not say what becomes of the fields."""
+    """A transform. `source_field`: see `Transform.source_field`."""
 
     options: Any
-    origin: Origin | None
+    source_field: Callable[[Any, str], str]
 
 
-def step(plugin: type[Any], table: PluginTable) -> Step:
+def step(plugin: type[Transform], table: PluginTable) -> Step:
     """`table`: a transform without errors."""
     options = decode(plugin.Options, {key: value for key, value in table.items() if key != "plugin"})
-    return Step(options, getattr(plugin, "origin", None))
+    return Step(options, plugin.source_field)
 
 
 def check_fields(steps: Sequence[Step], sink: PluginTable, pointer: str, problems: Problems) -> None:
@@ -50,6 +49,6 @@ def _needed(sink: PluginTable) -> Iterator[tuple[str, str]]:
 
 def _trace(steps: Sequence[Step], field: str) -> None:
     """Follow a field back to the source. Raises LookupError if a transform takes it away."""
-    for options, origin in reversed(steps):
-        if origin is None or not (field := origin(options, field)):
+    for options, source_field in reversed(steps):
+        if not (field := source_field(options, field)):
             return

@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from collect_node.plugin.hosts import REMEDY, list_addresses, list_recipients, refusal
+from collect_node.plugin import Source
+from collect_node.plugin.hosts import REMEDY, list_recipients, refusal
 from collect_node.plugin.options import (
     InvalidOption,
     OptionErrors,
@@ -20,7 +21,6 @@ from collect_node.plugin.options import (
     Usage,
     check_hosts,
     decode,
-    find_ignored,
     secrets,
 )
 from collect_node.plugin.tree import of_a_node
@@ -29,7 +29,7 @@ from node.spec.effective import program_of
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
 from node.spec.problems import MASK, Problems, kind, shown
 from node.spec.tenant_grants import grant_remedy, own_folder, owns_secret
-from plugins.registry import Registry, UnknownPlugin, modes_of
+from plugins.registry import Registry, UnknownPlugin
 
 LOOKED_AT = 100
 """Files that a submit checks when a pattern matches many."""
@@ -96,7 +96,7 @@ class PluginChecker:
             return plugin
         _check_addresses(plugin, options, pointer, problems)
         if not any(map(problems.has_error_at, ("/mode", "/range", "/incremental"))):
-            for problem in find_ignored(options, usage):
+            for problem in options.find_ignored(usage):
                 _report(problem, pointer, problems)
         self._check_secrets(plugin, given, options, pointer, problems)
         self._check_program(program_of(table), f"{pointer}/program", problems)
@@ -108,7 +108,7 @@ class PluginChecker:
         plugin = self.check("source", table, "/source", problems, placed=placed, usage=usage)
         if plugin is None:
             return None
-        modes = modes_of("collector", plugin)
+        modes = plugin.modes
         if usage.mode not in modes and not problems.has_error_at("/mode"):
             problems.add(
                 "/mode",
@@ -131,7 +131,7 @@ class PluginChecker:
             problems.add(
                 f"{pointer}/key",
                 "an appending sink with a key would store the records at the cursor twice",
-                allowed='mode = "upsert"' if "upsert" in modes_of("sink", plugin) else "no key",
+                allowed='mode = "upsert"' if "upsert" in plugin.modes else "no key",
                 remedy='use mode = "upsert" if the sink supports it, or leave out key',
             )
 
@@ -206,8 +206,7 @@ class PluginChecker:
     def _check_paths(
         self, role: str, plugin: Any, options: Any, pointer: str, problems: Problems, *, placed: bool
     ) -> None:
-        paths: Callable[[Any], tuple[str, ...]] | None = getattr(plugin, "paths", None)
-        for path in paths(options) if paths is not None else ():
+        for path in plugin.list_paths(options):
             place = f"{pointer}/path" if getattr(options, "path", None) == path else pointer
             root, relative = split_path(path)
             if (excess := too_long(relative)) is not None:
@@ -272,12 +271,11 @@ class PluginChecker:
 
         `where`: folder of the root, and the path within it.
         """
-        refuse: Callable[[Any, Path], None] | None = getattr(plugin, "refuse", None)
-        if refuse is None:
+        if plugin.check_file is Source.check_file:
             return
         for file in files(*where):
             try:
-                refuse(options, file)
+                plugin.check_file(options, file)
             except InvalidOption as error:
                 problems.add(
                     f"{pointer}/{error.field}",
@@ -293,7 +291,7 @@ class PluginChecker:
 
 def _check_addresses(plugin: type[Any], options: Any, pointer: str, problems: Problems) -> None:
     """Refuse URLs with an invalid host, also for plugins that do not check their own."""
-    for address in list_addresses(plugin, options):
+    for address in plugin.list_hosts(options):
         try:
             if _SERVER_URL.match(address):
                 check_hosts("url", address)
@@ -326,7 +324,7 @@ def _check_sink_keys(
     The mode is stored unless it is append. For a full run, an explicit append is stored too, because without a mode the
     run replaces the previous one.
     """
-    key, modes = table.get("key"), modes_of("sink", plugin)
+    key, modes = table.get("key"), plugin.modes
     if key is not None and not (
         isinstance(key, list) and all(isinstance(name, str) and name for name in key)
     ):

@@ -31,7 +31,7 @@ class AirbyteSource(CatalogSource):
     Options = AirbyteOptions
 
     @staticmethod
-    def paths(options: AirbyteOptions) -> tuple[str, ...]:
+    def list_paths(options: AirbyteOptions) -> tuple[str, ...]:
         return (options.manifest,) if options.manifest else ()
 
     def discovery(self) -> Call:

@@ -17,7 +17,7 @@ from typing import IO, Annotated, Any, Self
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, PluginContext, Program, Retryable
+from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Program, Retryable
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import AnySecret, about
 
@@ -37,7 +37,7 @@ _COUNTER = re.compile(r'METRIC: .*"metric": ?"(record_count|http_request_count)"
 """Singer's standard counters."""
 
 
-class ProgramOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class ProgramOptions(PluginOptions, kw_only=True):
     """The options of all bridges."""
 
     program: Annotated[str, about("Its name in `[exec.programs]` of node.toml.")]

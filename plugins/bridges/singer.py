@@ -70,9 +70,9 @@ class TapSource(CatalogSource):
         name = entry.get("tap_stream_id") or entry["stream"]
         return Stream(name=name, fields=kinds(entry.get("schema", {})), key=tuple(key))
 
-    async def warm(self) -> None:
+    async def warm_up(self) -> None:
         if self.options.catalog != "none":
-            await super().warm()
+            await super().warm_up()
 
     async def call(self, state: Any) -> Call:
         self._spoke = False

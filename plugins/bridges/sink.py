@@ -14,7 +14,7 @@ import uuid
 from collections.abc import Iterable
 from typing import IO, Annotated, Any
 
-from collect_node.plugin import Effect, PluginContext, Position, RunSummary, SinkContext
+from collect_node.plugin import AppendSink, Checkpoint, PluginContext, Position
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, about
 from plugins.bridges.process import Call, Process, ProgramOptions
@@ -40,18 +40,12 @@ class ProgramSinkOptions(ProgramOptions, kw_only=True):
             )
 
 
-class ProgramSink:
+class ProgramSink(AppendSink):
     """The base class of all sink bridges. A protocol adds `write` and `call`."""
 
-    effect = Effect.AT_LEAST_ONCE
-
     async def initialize(self, context: PluginContext) -> None:
-        self.context = context
+        await super().initialize(context)
         self._file: IO[bytes] | None = None
-
-    async def open(self, context: SinkContext) -> Position:
-        self.shard = context
-        return context.resume
 
     def call(self, config: bytes) -> Call:
         raise NotImplementedError
@@ -65,7 +59,7 @@ class ProgramSink:
             self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115 -- open until the commit
             self._file.write(_lines(messages))
 
-    async def commit(self, expected: Position, to: Position) -> None:  # noqa: ARG002 -- the contract's
+    async def commit(self, expected: Position, to: Checkpoint) -> None:  # noqa: ARG002 -- the contract's
         records, self._file = self._file, None
         if records is None:
             return
@@ -90,9 +84,6 @@ class ProgramSink:
         if locks is None or self.shard.shard == "0" or not options.appends:
             return contextlib.nullcontext()
         return locks.hold(f"{options.program}.{self.shard.task}", wait=options.timeout)
-
-    async def publish(self, run: RunSummary) -> None:
-        """Nothing to publish: the program has the records."""
 
     async def shutdown(self) -> None:
         if self._file is not None:

@@ -19,13 +19,12 @@ import msgspec
 from collect_node.plugin import (
     Batch,
     CollectContext,
-    CollectRequest,
     Effect,
     Permanent,
     PluginContext,
     Record,
     Rejected,
-    ShardPlan,
+    Source,
     Stream,
 )
 from collect_node.plugin.exact_json import from_json, to_json
@@ -125,7 +124,7 @@ class _Batcher:
             self._open("")
 
 
-class ProgramSource:
+class ProgramSource(Source):
     """The base class of all source bridges. A protocol adds `call` and `understand`.
 
     `fields`: stream -> field -> type, as far as the program has reported them.
@@ -133,14 +132,12 @@ class ProgramSource:
 
     modes = frozenset({"full", "incremental"})
     effect = Effect.AT_LEAST_ONCE
-    sharded = False
-    continues = True
-    steady = False
-    harmless = frozenset({"timeout", "catalog_ttl"})
+    resumes_last_run = True
+    deterministic = False
+    operational_options = frozenset({"timeout", "catalog_ttl"})
 
     async def initialize(self, context: PluginContext) -> None:
-        self.context = context
-        self.options: Any = context.options
+        await super().initialize(context)
         self.fields: dict[str, dict[str, str]] = {}
 
     async def call(self, state: Any) -> Call:
@@ -153,9 +150,6 @@ class ProgramSource:
 
     def ended(self) -> None:
         """The program has ended without an error. Raise a CollectError if its output was not complete."""
-
-    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
-        return [ShardPlan(key="0")]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         at = _start(context)
@@ -184,9 +178,6 @@ class ProgramSource:
         self.ended()
         if not batcher.skip:
             yield batcher.close(done=True)
-
-    async def shutdown(self) -> None:
-        """Nothing to release: the program ends with `collect`."""
 
 
 class CatalogOptions(ProgramOptions, kw_only=True):
@@ -219,7 +210,7 @@ class CatalogSource(ProgramSource):
     async def discover(self) -> list[Stream]:
         return [self.describe(entry) for entry in await self.catalog()]
 
-    async def warm(self) -> None:
+    async def warm_up(self) -> None:
         """A run starts the program twice. Only discovery can happen early, because the second start reads records."""
         if self.options.catalog_ttl:
             await self.catalog()

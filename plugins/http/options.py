@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from yarl import URL
 
+from collect_node.plugin import PluginOptions
 from collect_node.plugin.options import (
     AnySecret,
     InvalidOption,
@@ -28,7 +29,7 @@ LARGEST = 1 << 30
 """Bytes of a response. It is held in memory as a whole."""
 
 
-class Endpoint(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class Endpoint(PluginOptions, kw_only=True):
     """What to request, and where to find the records and the next page in the response."""
 
     url: Annotated[
@@ -125,7 +126,7 @@ class Endpoint(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         return places([self.url, self.params, self.headers, self.body])
 
 
-class HttpOptions(Endpoint, kw_only=True, forbid_unknown_fields=True):
+class HttpOptions(Endpoint, kw_only=True):
     """Which API to read, and how."""
 
     parent: Annotated[

@@ -48,7 +48,7 @@ class Selection:
         if not self.field or not batch.records:
             return
         self._chosen = chosen = self._chosen or self._choose(batch.records)
-        batch.high = chosen.high(batch.records)
+        batch.max_cursor = chosen.high(batch.records)
         batch.records, batch.dropped = chosen.kept(batch.records)
 
     def limit(self, batch: Batch, began: str) -> None:
@@ -65,14 +65,14 @@ class Selection:
                 values
             ):  # prefer the API's own spelling of a time; a first run must leave a cursor
                 high = self._chosen.high(older) or ordering.High().over(values_of(older, self.field)).best
-                batch.high = high or (began if since.value is None else "")
+                batch.max_cursor = high or (began if since.value is None else "")
             return
         later = [is_recent(value) and _ABSOLUTE.fullmatch(str(value)) is not None for value in values]
         if any(later):
             batch.records = [
                 record for record, is_later in zip(batch.records, later, strict=True) if not is_later
             ]
-            batch.high = self._chosen.high(batch.records)
+            batch.max_cursor = self._chosen.high(batch.records)
             reason = "changed after the run began, so a later run collects it"
             batch.dropped = [*batch.dropped, Dropped(reason, sum(later), expected=True)]
 

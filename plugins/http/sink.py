@@ -17,14 +17,15 @@ import msgspec
 from yarl import URL
 
 from collect_node.plugin import (
+    AppendSink,
     Batch,
-    Effect,
+    Checkpoint,
     Permanent,
     PluginContext,
+    PluginOptions,
     Position,
     Record,
     RecordError,
-    RunSummary,
     SinkContext,
 )
 from collect_node.plugin.exact_json import to_json
@@ -50,7 +51,7 @@ INVALID = frozenset({400, 422})
 """Statuses that refuse a record. If a request has several records, the refused one is unknown."""
 
 
-class WebhookOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class WebhookOptions(PluginOptions, kw_only=True):
     url: Annotated[str, about("Where to post the records.", "https://example.org/hooks/orders")]
     headers: Annotated[dict[str, MaybeSecret], about("Headers.", {"X-Team": "data"})] = {}
     auth: Annotated[Auth | None, about("How to sign in.")] = None
@@ -90,37 +91,33 @@ class WebhookOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         yield from find_ignored_formats("body", self.body)
 
 
-class WebhookSink:
+class WebhookSink(AppendSink[WebhookOptions]):
     """Posts the records to a URL, signed and in batches. The receiver may get some of them again after a failure."""
 
-    Options = WebhookOptions
-    effect = Effect.AT_LEAST_ONCE
     modes = frozenset({"append", "upsert"})
-    full = True
+    needs_commit = True
     """Asks for a commit after each batch."""
 
     async def initialize(self, context: PluginContext) -> None:
-        self._context = context
-        self._options: WebhookOptions = context.options
-        self._client = Client(context, self._options.auth)
-        self._places = [name for name in places(self._options.body) if name.startswith("record.")]
+        await super().initialize(context)
+        self._client = Client(context, self.options.auth)
+        self._places = [name for name in places(self.options.body) if name.startswith("record.")]
 
-    async def open(self, context: SinkContext) -> Position:
-        self._shard = [context.task, context.run, context.shard]
+    async def open(self, context: SinkContext) -> Checkpoint:
         self._start: Position = None
         self._sent: set[int] = set()
         """The ids of delivered records in the batch at `_start`. After a refusal the batch is written again."""
-        return context.resume
+        return await super().open(context)
 
     async def write(self, batch: Batch) -> None:
         if batch.start != self._start:
             self._start, self._sent = batch.start, set()
         left = [record for record in batch.records if id(record) not in self._sent]
-        for first in range(0, len(left), self._options.batch):
-            await self._post(left[first : first + self._options.batch])
+        for first in range(0, len(left), self.options.batch):
+            await self._post(left[first : first + self.options.batch])
 
     async def _post(self, records: list[Record]) -> None:
-        options = self._options
+        options = self.options
         body = to_json(place(options.body, self._values(records))).decode()
         answer = await self._client.ask(
             lambda grant: Request(
@@ -144,23 +141,15 @@ class WebhookSink:
     def _signed(self, body: str) -> dict[str, str]:
         """The key of the request, and its signature."""
         name = hashlib.blake2b(
-            msgspec.json.encode([*self._shard, self._start, body]), digest_size=16
+            msgspec.json.encode([self.shard.task, self.shard.run, self.shard.shard, self._start, body]),
+            digest_size=16,
         ).hexdigest()
-        now = str(int(self._context.clock()))
+        now = str(int(self.context.clock()))
         headers = {"Idempotency-Key": name, "webhook-id": name, "webhook-timestamp": now}
-        if self._options.secret is not None:
-            digest = hmac.digest(_key(self._options.secret), f"{name}.{now}.{body}".encode(), "sha256")
+        if self.options.secret is not None:
+            digest = hmac.digest(_key(self.options.secret), f"{name}.{now}.{body}".encode(), "sha256")
             headers["webhook-signature"] = "v1," + base64.b64encode(digest).decode()
         return headers
-
-    async def commit(self, expected: Position, to: Position) -> None:
-        """Nothing to commit: the receiver has the records."""
-
-    async def publish(self, run: RunSummary) -> None:
-        """Nothing to publish."""
-
-    async def shutdown(self) -> None:
-        """Nothing to release: the session belongs to the node."""
 
 
 def _key(secret: str) -> bytes:

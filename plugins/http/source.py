@@ -25,6 +25,7 @@ from collect_node.plugin import (
     Range,
     Record,
     ShardPlan,
+    Source,
     Stream,
 )
 from collect_node.plugin.exact_json import text_of
@@ -51,36 +52,34 @@ class Window(NamedTuple):
     after: State
 
 
-class HttpSource:
+class HttpSource(Source[HttpOptions]):
     """Records of a REST API, page by page."""
 
-    Options = HttpOptions
     modes = frozenset({"full", "incremental", "range"})
     sharded = False
-    budgeted = True
-    harmless = frozenset({"answers", "auth", "cache", "headers", "max_bytes", "timeout"})
+    limits_own_rate = True
+    operational_options = frozenset({"answers", "auth", "cache", "headers", "max_bytes", "timeout"})
 
     @staticmethod
-    def hosts(options: HttpOptions) -> list[str]:
+    def list_hosts(options: HttpOptions) -> list[str]:
         """Leaves out URLs that come from a response, because requests to another origin get no credentials."""
         return [address for address in addresses(options) if not address.startswith("{parent")]
 
     async def initialize(self, context: PluginContext) -> None:
-        self._context = context
-        self._options: HttpOptions = context.options
-        self._client = client = Client(context, self._options.auth)
+        await super().initialize(context)
+        self._client = client = Client(context, self.options.auth)
         home: URL | None = None
         levels = []
-        for endpoint in self._options.endpoints:
+        for endpoint in self.options.endpoints:
             home = origin(endpoint.url) or home
-            levels.append(Pages(endpoint, self._options, client, home))
-        self._levels = Levels(levels, list(places(self._options.add)))
+            levels.append(Pages(endpoint, self.options, client, home))
+        self._levels = Levels(levels, list(places(self.options.add)))
         self._host = None if home is None else home.host
 
-    async def warm(self) -> None:
-        await self._client.warm(origin(self._options.endpoints[0].url))
+    async def warm_up(self) -> None:
+        await self._client.warm(origin(self.options.endpoints[0].url))
 
-    async def check(self) -> None:
+    async def check_connection(self) -> None:
         """Make the first request. Skip it if it has side effects, such as ordering a report."""
         if self._levels.orders_nothing:
             await self._first_records()
@@ -90,13 +89,13 @@ class HttpSource:
         fields = {
             name: _kind(value) for record in records for name, value in record.items() if value is not None
         }
-        name = self._options.stream or URL(self._options.url).path.rstrip("/").rpartition("/")[2]
+        name = self.options.stream or URL(self.options.url).path.rstrip("/").rpartition("/")[2]
         known = {text_of(record["id"]) for record in records if record.get("id") is not None}
         return [Stream(name=name, fields=fields, key=("id",) if 0 < len(known) == len(records) else ())]
 
     async def _first_records(self) -> list[Record]:
         """The first records of the source. Requests that name a time ask for the last 24 hours."""
-        now = self._context.clock()
+        now = self.context.clock()
         values = {"now": _instant(now), "since": _instant(now - 86_400), "until": _instant(now)}
         async with contextlib.aclosing(self._levels.pages({}, values)) as turns:
             async for turn in turns:
@@ -118,9 +117,9 @@ class HttpSource:
         if position is not None and position.get("done"):
             return
         rest = dict(position or {})
-        asked = not self._options.used.isdisjoint({"since", "until"})
-        selection = Selection(context, self._options.formats, asked=asked, layout=rest.pop("as", ""))
-        began = rest.pop("began", _instant(self._context.clock()))
+        asked = not self.options.used.isdisjoint({"since", "until"})
+        selection = Selection(context, self.options.formats, asked=asked, layout=rest.pop("as", ""))
+        began = rest.pop("began", _instant(self.context.clock()))
         async with contextlib.aclosing(self._batches(selection, rest)) as batches:
             async for batch in batches:
                 if selection.open and (
@@ -133,27 +132,24 @@ class HttpSource:
                 batch.start, position = position, batch.end
                 yield batch
 
-    async def shutdown(self) -> None:
-        """Nothing to release: the session belongs to the node."""
-
     async def _batches(self, selection: Selection, position: State) -> AsyncGenerator[Batch, None]:
         """The pages from `position` on. The caller sets `start` of each batch."""
-        now = _instant(self._context.clock())
+        now = _instant(self.context.clock())
         for window in self._windows(selection, now, position):
             inner = {key: value for key, value in position.items() if key not in ("from", "until")}
             position = {}
             values = {"now": now, "since": window.since, "until": window.until}
             async with contextlib.aclosing(self._levels.pages(inner, values)) as turns:
                 async for page, own, _, after in turns:
-                    batch = Batch(self._options.stream, page.records, None, DONE, page.size, page.rejected)
+                    batch = Batch(self.options.stream, page.records, None, DONE, page.size, page.rejected)
                     batch.end = window.after if after is None else {**after, **window.around}
                     self._finish(batch, selection, own)
                     yield batch
 
     def _finish(self, batch: Batch, selection: Selection, values: Values) -> None:
         """Add the fields of the option `add`, then leave out the records that the run did not ask for."""
-        if self._options.add and batch.records:
-            more = place(self._options.add, values)
+        if self.options.add and batch.records:
+            more = place(self.options.add, values)
             batch.records = [{**record, **more} for record in batch.records]
         selection.apply(batch)
         batch.dropped = [*batch.dropped, *self._levels.dropped]
@@ -161,9 +157,9 @@ class HttpSource:
 
     def _windows(self, selection: Selection, now: str, position: State) -> Iterator[Window]:
         """The time to collect, in parts that one request may ask for."""
-        since, until, length = plain(selection.since), selection.until, self._options.window
-        if selection.open and (length is not None or "until" in self._options.used):
-            until = position.get("until", _like(since, now, self._context.clock()))
+        since, until, length = plain(selection.since), selection.until, self.options.window
+        if selection.open and (length is not None or "until" in self.options.used):
+            until = position.get("until", _like(since, now, self.context.clock()))
         elif length is None:
             yield Window(since, until, {}, DONE)
             return

@@ -61,17 +61,17 @@ class MongoChanges(MongoSource):
 
     modes = frozenset({"incremental"})
     sharded = False
-    continues = True
-    harmless = frozenset({"idle", "password", "timeout"})
+    resumes_last_run = True
+    operational_options = frozenset({"idle", "password", "timeout"})
     Options = MongoChangesOptions
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
-        await self.check()
+        await self.check_connection()
         return [ShardPlan(key="0")]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yields the existing documents if nothing was collected before, then the changes until there are no more."""
-        options: MongoChangesOptions = self._context.options
+        options: MongoChangesOptions = self.context.options
         since = context.request.since
         known = context.resume or (None if since is None else since.value)
         position = context.resume

@@ -6,9 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from urllib.parse import urlsplit
 
-import msgspec
-
-from collect_node.plugin import CollectError, Network, Permanent, Retryable
+from collect_node.plugin import CollectError, Network, Permanent, PluginOptions, Retryable
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url, nearest
 from plugins.net import certificate_error
 
@@ -30,7 +28,7 @@ FINAL = {2, 9, 14, 59, 121, 10334, 11000}
 """Codes of errors that a retry cannot fix: an invalid query, a rule of the collection, an oversized document."""
 
 
-class MongoOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class MongoOptions(PluginOptions, kw_only=True):
     """The options of all MongoDB plugins."""
 
     url_options: ClassVar[frozenset[str]] = frozenset({

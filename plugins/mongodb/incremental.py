@@ -71,7 +71,7 @@ class WindowFilter:
         batch.records = kept
         if future and self._since.keyed:
             best = ordering.High().over(values).best
-            batch.high = "" if best is None else best
+            batch.max_cursor = "" if best is None else best
         elif not self._window.apart:
             reason = (
                 f"the time in {self._since.field!r} lies in the future; give every sink a key to collect it"
@@ -87,7 +87,7 @@ class WindowFilter:
             if self._has_key(record["_id"]) and has_value(ordering.value_of(record, field))
         ]
         batch.rejected = ()  # the other shards report them
-        batch.high = "" if value is None else None
+        batch.max_cursor = "" if value is None else None
 
 
 async def find_bound(collection: "Collection", wanted: Filter, since: Since, latest: str) -> Any:

@@ -21,13 +21,14 @@ from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import (
     Batch,
-    Effect,
+    Checkpoint,
     PluginContext,
     Position,
     PositionMoved,
     Record,
     RecordError,
     RunSummary,
+    Sink,
     SinkContext,
     SinkHistory,
 )
@@ -61,31 +62,27 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
     ] = msgspec.field(default_factory=dict)
 
 
-class MongoSink:
+class MongoSink(Sink[MongoSinkOptions]):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
-    effect = Effect.EXACTLY_ONCE
     modes = frozenset({"upsert", "append", "replace"})
-    Options = MongoSinkOptions
 
     def __init__(self) -> None:
-        self.held = 0
-        self.high: Any = None
         self._steps = Steps()
         self._staging: Staging | None = None
 
     async def initialize(self, context: PluginContext) -> None:
-        self._options: MongoSinkOptions = context.options
+        await super().initialize(context)
         self._mongo = Mongo(context.options, context.network)
 
     @property
-    def full(self) -> bool:
+    def needs_commit(self) -> bool:
         """Whether the sink asks for a commit."""
         return self._steps.full
 
-    async def open(self, context: SinkContext) -> Position:
+    async def open(self, context: SinkContext) -> Checkpoint:
         self._context = context
-        with explained(self._options):
+        with explained(self.options):
             self._target = await self._mongo.collection()
             self._positions: Collection = self._target.database[POSITIONS]
             if context.mode == "upsert":
@@ -99,7 +96,7 @@ class MongoSink:
     async def write(self, batch: Batch) -> None:
         documents = [self._encoded(record, batch.fields) for record in batch.records]
         if self._staging is not None:
-            with explained(self._options):
+            with explained(self.options):
                 await self._staging.write(documents)
             return
         from pymongo import ReplaceOne
@@ -109,54 +106,54 @@ class MongoSink:
         ]
         self._steps.add(batch.end, writes, sum(map(len, documents)))
 
-    async def check(self, batch: Batch) -> None:
+    async def check_batch(self, batch: Batch) -> None:
         for record in batch.records:
             self._encoded(record, batch.fields)
 
-    async def commit(self, expected: Position, to: Position) -> None:
-        steps = self._steps.take()
-        with explained(self._options):
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
+        steps, self._max_cursor = self._steps.take(), to.max_cursor
+        with explained(self.options):
             if self._staging is not None:
-                await self._move(expected, to, *self._staging.seal())
+                await self._move(expected, to.position, *self._staging.seal())
                 return
             for step in steps:
                 await self._store(expected, step)
                 expected = step.end
-            if encoded(expected) != encoded(to):
-                await self._move(expected, to)
+            if encoded(expected) != encoded(to.position):
+                await self._move(expected, to.position)
 
     async def publish(self, run: RunSummary) -> None:
-        with explained(self._options):
+        with explained(self.options):
             target = await self._mongo.collection()
             await publish(target, run)
             await verify.record_published(target, run)
 
     async def read_history(self, task: str) -> SinkHistory:
-        with explained(self._options):
+        with explained(self.options):
             return await verify.read_history(await self._mongo.collection(), task)
 
     async def write_identity(self, task: str, identity: str) -> None:
-        with explained(self._options):
+        with explained(self.options):
             await verify.write_identity(await self._mongo.collection(), task, identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
-        with explained(self._options):
+        with explained(self.options):
             return await verify.verify_published(await self._mongo.collection(), task, accept=accept)
 
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
-        with explained(self._options):
+        with explained(self.options):
             return await verify.verify_shards(
                 await self._mongo.collection(), context, shards, discard=discard
             )
 
-    async def erase(self, erasure: Erasure) -> int:
+    async def erase_records(self, erasure: Erasure) -> int:
         """Erases published records only."""
         if erasure.field.startswith("$"):  # an operator, which may match every document
             return 0
         wanted = {"$or": [{erasure.field: condition} for condition in _conditions(erasure)]}
-        with explained(self._options):
+        with explained(self.options):
             target = await self._mongo.collection()
             count = await target.count_documents(wanted)
             if erasure.plan:
@@ -169,7 +166,7 @@ class MongoSink:
             return deleted
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
-        with explained(self._options):
+        with explained(self.options):
             target = await self._mongo.collection()
             async for shard in target.database[POSITIONS].find(
                 {"task": erasure.task, "collection": target.name}
@@ -189,7 +186,7 @@ class MongoSink:
         if list(self._context.key) != ["_id"]:
             await self._target.create_index([(field, 1) for field in self._context.key], unique=True)
 
-    async def _restore(self) -> Position:
+    async def _restore(self) -> Checkpoint:
         """The shard's position. It is created if it is missing."""
         from pymongo import ReturnDocument
 
@@ -215,8 +212,9 @@ class MongoSink:
             upsert=True,
             return_document=ReturnDocument.AFTER,
         )
-        self.held, self.high = found["records"], msgspec.json.decode(found["high"])
-        return msgspec.json.decode(found["position"])
+        return Checkpoint(
+            msgspec.json.decode(found["position"]), found["records"], msgspec.json.decode(found["high"])
+        )
 
     def _encoded(self, record: Record, hidden: Mapping[str, str]) -> bytes:
         """The record as BSON. Raises RecordError if MongoDB cannot hold it."""
@@ -224,7 +222,7 @@ class MongoSink:
             if record.get(field) is None:
                 raise RecordError(record, f"the key field {field!r} is missing or null", code="key")
         try:
-            types = self._options.types
+            types = self.options.types
             data = bson.encode(
                 typed(record, types, hidden) if types or hidden else record, codec_options=ENCODING
             )
@@ -266,7 +264,7 @@ class MongoSink:
     ) -> None:
         """Move the position and count the records. `mark`: identifies the staged records of this step."""
         change: dict[str, Any] = {
-            "$set": {"position": encoded(to), "high": encoded(self.high)},
+            "$set": {"position": encoded(to), "high": encoded(self._max_cursor)},
             "$inc": {"records": count},
         }
         if mark is not None:
@@ -274,7 +272,6 @@ class MongoSink:
         place = {**self._place, "position": encoded(expected)}
         if not (await self._positions.update_one(place, change, session=session)).matched_count:
             raise PositionMoved(msgspec.json.decode(await self._position()))
-        self.held += count
 
     async def _position(self) -> str:
         found = await self._positions.find_one(self._place)

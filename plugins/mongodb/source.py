@@ -13,7 +13,7 @@ have the position of the field's highest value in place of the window.
 import functools
 import json
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple
 
 import msgspec
 from bson import json_util
@@ -27,6 +27,7 @@ from collect_node.plugin import (
     PluginContext,
     ShardPlan,
     Since,
+    Source,
     Stream,
     ordering,
 )
@@ -72,30 +73,29 @@ class MongoSourceOptions(MongoOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
-class MongoSource:
+class MongoSource(Source):
     """Documents of a MongoDB collection."""
 
     modes = frozenset({"full", "incremental", "range"})
-    harmless = frozenset({"password", "timeout"})
-    Options: type[MongoOptions] = MongoSourceOptions
+    operational_options = frozenset({"password", "timeout"})
+    Options: ClassVar[type[Any]] = MongoSourceOptions
 
     async def initialize(self, context: PluginContext) -> None:
-        self._context = context
-        self._options: Any = context.options
+        await super().initialize(context)
         self._mongo = Mongo(context.options, context.network)
-        self.notes: dict[str, Any] = {}
+        self.source_state: dict[str, Any] = {}
 
-    async def check(self) -> None:
+    async def check_connection(self) -> None:
         """Connect, and look for the collection."""
-        with explained(self._options):
+        with explained(self.options):
             await self._mongo.existing()
 
     async def discover(self) -> list[Stream]:
-        with explained(self._options):
+        with explained(self.options):
             return [await _described(collection) for collection in await self._mongo.collections()]
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        with explained(self._options):
+        with explained(self.options):
             collection = await self._mongo.existing()
             selects = request.range or request.since
             if selects is not None:
@@ -125,17 +125,17 @@ class MongoSource:
         self, collection: "Collection", request: CollectRequest, since: Since
     ) -> Sequence[Window | None]:
         """Return the window of the ordinary shards, followed by one for each group at the boundary."""
-        latest = find_future_limit(self._context.clock())
+        latest = find_future_limit(self.context.clock())
         window = Window(await find_bound(collection, self._user_filter, since, latest), latest)
         if since.keyed:
             return [window]
-        last = msgspec.convert(request.notes.get(collection.name, ()), Note)
+        last = msgspec.convert(request.source_state.get(collection.name, ()), Note)
         documents = await find_boundary_documents(collection, self._user_filter, since, window)
         boundary = plan_boundary(since, window.bound, documents, last)
         if boundary.note != last:
-            self.notes[collection.name] = msgspec.to_builtins(boundary.note)
+            self.source_state[collection.name] = msgspec.to_builtins(boundary.note)
         if boundary.unidentified:
-            await self._context.alert(boundary.describe_loss(collection.name, since.field), critical=True)
+            await self.context.alert(boundary.describe_loss(collection.name, since.field), critical=True)
         ordinary = msgspec.structs.replace(
             window, below=boundary.covers_bound, apart=boundary.note.odd is not None
         )
@@ -147,8 +147,8 @@ class MongoSource:
         within = None if window is None or since is None else WindowFilter(window, since)
         grouped = window is not None and window.group is not None
         selection = None if grouped else selection_of(context, reports=context.shard.key == FIRST)
-        position, stream = context.resume, self._options.stream
-        with explained(self._options):
+        position, stream = context.resume, self.options.stream
+        with explained(self.options):
             collection = await self._mongo.collection()
             if selection is not None and selection.keep and position is None and context.shard.key == FIRST:
                 position = as_position(MinKey())
@@ -189,7 +189,7 @@ class MongoSource:
 
     @property
     def _user_filter(self) -> Filter:
-        parsed: Filter = json_util.loads(json.dumps(self._options.filter))
+        parsed: Filter = json_util.loads(json.dumps(self.options.filter))
         return parsed
 
 

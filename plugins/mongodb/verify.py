@@ -1,4 +1,4 @@
-"""Reports what the database still has of a task's runs; see `collect_node.plugin.VerifiableSink`.
+"""Reports what the database still has of a task's runs; see `collect_node.plugin.Sink`.
 
 `_collect_tasks` has one document for each task and collection: the task's identity, its last upsert run, and how many
 documents the collection must at least have. That number reveals a collection that was dropped, emptied or restored

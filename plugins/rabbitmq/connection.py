@@ -6,9 +6,7 @@ import logging
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
-import msgspec
-
-from collect_node.plugin import CollectError, Network, Permanent, Retryable
+from collect_node.plugin import CollectError, Network, Permanent, PluginOptions, Retryable
 from collect_node.plugin.options import Secret, about, check_driver_url, needs
 from plugins.net import address_of, certificate_error, enable_keepalive
 
@@ -24,7 +22,7 @@ PATIENCE = 30.0
 logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # it logs each error that it raises, with a traceback
 
 
-class RabbitOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class RabbitOptions(PluginOptions, kw_only=True):
     """The options of all RabbitMQ plugins."""
 
     url_options: ClassVar[frozenset[str]] = frozenset(

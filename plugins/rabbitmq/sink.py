@@ -11,16 +11,7 @@ from typing import Annotated
 
 import msgspec
 
-from collect_node.plugin import (
-    Batch,
-    Effect,
-    PluginContext,
-    Position,
-    Record,
-    RecordError,
-    RunSummary,
-    SinkContext,
-)
+from collect_node.plugin import AppendSink, Batch, Checkpoint, PluginContext, Record, RecordError, SinkContext
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import about
 from plugins.rabbitmq.connection import PATIENCE, Rabbit, RabbitOptions, explained
@@ -50,37 +41,32 @@ class RabbitSinkOptions(RabbitOptions, kw_only=True):
     ]
 
 
-class RabbitSink:
+class RabbitSink(AppendSink[RabbitSinkOptions]):
     """Messages to a RabbitMQ exchange, each confirmed by the server. After a crash the last ones may come twice."""
 
-    effect = Effect.AT_LEAST_ONCE
-    modes = frozenset({"append"})
-    Options = RabbitSinkOptions
-
     async def initialize(self, context: PluginContext) -> None:
-        self._options: RabbitSinkOptions = context.options
+        await super().initialize(context)
         self._rabbit = Rabbit(context.options, context.network)
 
-    async def open(self, context: SinkContext) -> Position:
-        self._context = context
-        with explained(self._options):
+    async def open(self, context: SinkContext) -> Checkpoint:
+        with explained(self.options):
             await self._rabbit.channel()
-        return context.resume
+        return await super().open(context)
 
     async def write(self, batch: Batch) -> None:
         from pamqp.commands import Basic
 
         keys = [self._routing_key(record) for record in batch.records]
-        place = (self._context.task, self._context.run, self._context.shard, batch.end)
+        place = (self.shard.task, self.shard.run, self.shard.shard, batch.end)
         name = hashlib.blake2b(msgspec.json.encode(place, order="deterministic"), digest_size=12).hexdigest()
-        with explained(self._options):
+        with explained(self.options):
             channel = await self._rabbit.channel()
             for start in range(0, len(keys), AT_ONCE):
                 await asyncio.gather(
                     *(
                         channel.basic_publish(
                             to_json(batch.records[index]),
-                            exchange=self._options.exchange,
+                            exchange=self.options.exchange,
                             routing_key=keys[index],
                             properties=Basic.Properties(
                                 content_type="application/json",
@@ -94,15 +80,9 @@ class RabbitSink:
                     )
                 )
 
-    async def check(self, batch: Batch) -> None:
+    async def check_batch(self, batch: Batch) -> None:
         for record in batch.records:
             self._routing_key(record)
-
-    async def commit(self, expected: Position, to: Position) -> None:
-        """Nothing is left to do: `write` waits for the confirmations."""
-
-    async def publish(self, run: RunSummary) -> None:
-        """Nothing to do: the messages are already published."""
 
     async def shutdown(self) -> None:
         await self._rabbit.close()
@@ -117,7 +97,7 @@ class RabbitSink:
                 )
             return str(record[match[1]])
 
-        key = _FIELD.sub(value, self._options.routing_key)
+        key = _FIELD.sub(value, self.options.routing_key)
         if len(key.encode()) > LONGEST:
             raise RecordError(record, f"the routing key has more than {LONGEST} bytes", code="key")
         return key

@@ -8,7 +8,7 @@ A position is `COUNT.CHANNEL.TAG`: how many messages the run has taken, and the 
 
 import asyncio
 import uuid
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
@@ -16,13 +16,12 @@ import msgspec
 from collect_node.plugin import (
     Batch,
     CollectContext,
-    CollectRequest,
     PluginContext,
     Position,
     Record,
     Rejected,
     Retryable,
-    ShardPlan,
+    Source,
     Stream,
 )
 from collect_node.plugin.options import Idle, about
@@ -60,43 +59,37 @@ class RabbitSourceOptions(RabbitOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
-class RabbitSource:
+class RabbitSource(Source[RabbitSourceOptions]):
     """Messages of a RabbitMQ queue. Acknowledges them after all sinks have stored them."""
 
     modes = frozenset({"incremental"})
-    sharded = False
-    continues = True
-    replays = False
-    harmless = frozenset({"idle", "limit", "password"})
-    Options = RabbitSourceOptions
+    resumes_last_run = True
+    replayable = False
+    operational_options = frozenset({"idle", "limit", "password"})
 
     async def initialize(self, context: PluginContext) -> None:
-        self._options: RabbitSourceOptions = context.options
+        await super().initialize(context)
         self._rabbit = Rabbit(context.options, context.network)
         self._arrived: asyncio.Queue[DeliveredMessage | None] = asyncio.Queue()
         self._session = uuid.uuid4().hex[:12]
         self._consumer = ""
         self._window = self._open = 0
 
-    async def check(self) -> None:
+    async def check_connection(self) -> None:
         """Connect, and look for the queue."""
         await self.discover()
 
     async def discover(self) -> list[Stream]:
-        with explained(self._options):
+        with explained(self.options):
             channel = await self._rabbit.channel()
-            found = await channel.queue_declare(self._options.queue, passive=True, timeout=PATIENCE)
-            return [Stream(name=self._options.queue, records=found.message_count)]
-
-    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
-        await self.check()
-        return [ShardPlan(key="0")]
+            found = await channel.queue_declare(self.options.queue, passive=True, timeout=PATIENCE)
+            return [Stream(name=self.options.queue, records=found.message_count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yields batches of messages until the queue has been idle for a while."""
         position = context.resume
         count = int(str(position).partition(".")[0]) if position else 0
-        with explained(self._options):
+        with explained(self.options):
             channel = await self._rabbit.channel()
             channel.on_consumer_cancel_callbacks.add(lambda _: self._arrived.put_nowait(None))
             channel.closing.add_done_callback(lambda _: self._arrived.put_nowait(None))
@@ -108,7 +101,7 @@ class RabbitSource:
                 end = f"{count}.{self._session}.{messages[-1].delivery_tag}"
                 read = [self._read(message) for message in messages]
                 yield Batch(
-                    stream=self._options.stream,
+                    stream=self.options.stream,
                     records=[one for one in read if not isinstance(one, Rejected)],
                     start=position,
                     end=end,
@@ -119,7 +112,7 @@ class RabbitSource:
                 await self._consume(max(1, min(MOST, HELD * len(messages) // (size + 1))))
 
     @property
-    def full(self) -> bool:
+    def needs_commit(self) -> bool:
         """Whether the server will soon stop sending, because too many messages are not acknowledged."""
         return 2 * self._open >= self._window
 
@@ -127,7 +120,7 @@ class RabbitSource:
         _, session, tag = str(position).split(".")
         if session != self._session:  # from an earlier attempt: the server has redelivered these messages
             return
-        with explained(self._options):
+        with explained(self.options):
             channel = await self._rabbit.channel()
             async with asyncio.timeout(PATIENCE):
                 await channel.basic_ack(int(tag), multiple=True)
@@ -145,12 +138,12 @@ class RabbitSource:
         if self._consumer:
             await channel.basic_cancel(self._consumer, timeout=PATIENCE)
         await channel.basic_qos(prefetch_count=wanted, timeout=PATIENCE)
-        begun = await channel.basic_consume(self._options.queue, self._arrived.put, timeout=PATIENCE)
+        begun = await channel.basic_consume(self.options.queue, self._arrived.put, timeout=PATIENCE)
         self._consumer, self._window = str(begun.consumer_tag), wanted
 
     async def _take(self, context: CollectContext, count: int) -> "list[DeliveredMessage]":
         """The messages that have arrived, at least one. An empty list ends the run."""
-        limit, idle = self._options.limit, self._options.idle
+        limit, idle = self.options.limit, self.options.idle
         most = context.batch_records if limit is None else min(context.batch_records, limit - count)
         if most <= 0:
             return []
@@ -159,7 +152,7 @@ class RabbitSource:
                 found = [await self._next()]
         except TimeoutError:
             for _ in range(2):  # messages may be under way, and only the first answer can overtake them
-                await self.check()
+                await self.check_connection()
             if self._arrived.empty():
                 return []
             found = [await self._next()]
@@ -178,15 +171,15 @@ class RabbitSource:
             if closing.done():
                 closing.result()  # raises the cause
             raise Retryable(
-                f"the server no longer delivers from the queue {self._options.queue!r}: was it deleted?"
+                f"the server no longer delivers from the queue {self.options.queue!r}: was it deleted?"
             )
         return message
 
     def _read(self, message: "DeliveredMessage") -> Record | Rejected:
-        record = read(message.body, self._options.format)
+        record = read(message.body, self.options.format)
         if isinstance(record, Rejected):
             return record
-        for field, name in self._options.properties.items():
+        for field, name in self.options.properties.items():
             of_delivery = name in ("exchange", "routing_key")
             value = getattr(message if of_delivery else message.header.properties, name)
             record[field] = msgspec.to_builtins(value)

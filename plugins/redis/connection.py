@@ -2,19 +2,17 @@
 
 import asyncio
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import urlsplit
 
-import msgspec
-
 from collect_node.plugin import (
     CollectError,
-    CollectRequest,
     Permanent,
     PluginContext,
+    PluginOptions,
     Retryable,
-    ShardPlan,
+    Source,
     Stream,
 )
 from collect_node.plugin.options import Secret, about, check_driver_url
@@ -34,7 +32,7 @@ PATIENCE = 30.0
 """Seconds to wait for any response from the server."""
 
 
-class RedisOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class RedisOptions(PluginOptions, kw_only=True):
     """The options of all Redis plugins."""
 
     url: Annotated[
@@ -109,26 +107,21 @@ class Cancellation:
             raise asyncio.CancelledError
 
 
-class RedisBaseSource:
+class RedisBaseSource(Source):
     """The base class of all Redis sources. Each reads one shard."""
 
-    sharded = False
-    harmless = frozenset({"idle", "password"})
+    operational_options = frozenset({"idle", "password"})
 
     async def initialize(self, context: PluginContext) -> None:
-        self._options: Any = context.options
+        await super().initialize(context)
         self._connection = Connection(context)
 
-    async def check(self) -> None:
+    async def check_connection(self) -> None:
         """Connect, and look for what the source reads."""
         await self.discover()
 
     async def discover(self) -> list[Stream]:
         raise NotImplementedError
-
-    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
-        await self.check()
-        return [ShardPlan(key="0")]
 
     async def shutdown(self) -> None:
         await self._connection.close()

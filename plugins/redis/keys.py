@@ -9,15 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
-from collect_node.plugin import (
-    Batch,
-    CollectContext,
-    Dropped,
-    Effect,
-    Record,
-    Rejected,
-    Stream,
-)
+from collect_node.plugin import Batch, CollectContext, Dropped, Effect, Record, Rejected, Stream
 from collect_node.plugin.options import about
 from plugins.messages import read
 from plugins.redis.connection import RedisBaseSource, RedisOptions, explained
@@ -48,27 +40,26 @@ class RedisSource(RedisBaseSource):
     """Redis keys and their values: hashes, strings, lists and sets."""
 
     effect = Effect.AT_LEAST_ONCE
-    modes = frozenset({"full"})
     Options = RedisKeysOptions
 
     async def discover(self) -> list[Stream]:
-        with explained(self._options):
+        with explained(self.options):
             count = await (await self._connection.redis()).dbsize()
-            return [Stream(name=self._options.keys, key=("_key",), records=count)]
+            return [Stream(name=self.options.keys, key=("_key",), records=count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """A batch may have no records: Redis applies the pattern after it fetches a page."""
         position, count = context.resume, min(PAGE, context.batch_records)
-        with explained(self._options):
+        with explained(self.options):
             redis = await self._connection.redis()
             while position != END:
-                cursor, keys = await redis.scan(int(position or 0), match=self._options.keys, count=count)
-                read_ = await _values(redis, list(dict.fromkeys(keys)), json=self._options.json)
+                cursor, keys = await redis.scan(int(position or 0), match=self.options.keys, count=count)
+                read_ = await _values(redis, list(dict.fromkeys(keys)), json=self.options.json)
                 records = [one for one in read_ if isinstance(one, dict)]
                 size = len(msgspec.json.encode(records))
                 end = str(cursor) if cursor else END
                 yield Batch(
-                    stream=self._options.stream,
+                    stream=self.options.stream,
                     records=records,
                     start=position,
                     end=end,

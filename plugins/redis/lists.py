@@ -12,14 +12,7 @@ import uuid
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from collect_node.plugin import (
-    Batch,
-    CollectContext,
-    PluginContext,
-    Position,
-    Rejected,
-    Stream,
-)
+from collect_node.plugin import Batch, CollectContext, PluginContext, Position, Rejected, Stream
 from collect_node.plugin.options import Idle, about
 from plugins.messages import Format, read
 from plugins.redis.connection import Cancellation, RedisBaseSource, RedisOptions, explained
@@ -60,8 +53,8 @@ class RedisList(RedisBaseSource):
     """Elements of a Redis list. Removes them after all sinks have stored them."""
 
     modes = frozenset({"incremental"})
-    continues = True
-    replays = False
+    resumes_last_run = True
+    replayable = False
     Options = RedisListOptions
 
     async def initialize(self, context: PluginContext) -> None:
@@ -71,13 +64,13 @@ class RedisList(RedisBaseSource):
         self._stored = 0
 
     async def discover(self) -> list[Stream]:
-        with explained(self._options):
-            count: int = await (await self._connection.redis()).llen(self._options.key)
-            return [Stream(name=self._options.key, records=count)]
+        with explained(self.options):
+            count: int = await (await self._connection.redis()).llen(self.options.key)
+            return [Stream(name=self.options.key, records=count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yields elements until the list has been idle for a while."""
-        options, clock = self._options, asyncio.get_running_loop().time
+        options, clock = self.options, asyncio.get_running_loop().time
         position, begun = context.resume, int(str(context.resume or 0).partition(".")[0])
         cancellation = Cancellation()
         with explained(options):
@@ -108,7 +101,7 @@ class RedisList(RedisBaseSource):
         count, _, reader = str(position).partition(".")
         if reader != self._reader:  # an earlier reader took them; its list went back
             return
-        with explained(self._options):
+        with explained(self.options):
             redis = await self._connection.redis()
             await redis.ltrim(self._taken(self._reader), int(count) - self._stored, -1)
             self._stored = int(count)
@@ -116,7 +109,7 @@ class RedisList(RedisBaseSource):
     async def shutdown(self) -> None:
         """Give back what the sinks have not stored."""
         if self._readers:
-            with explained(self._options):
+            with explained(self.options):
                 await self._give_back(await self._connection.redis(), self._reader)
             self._readers = ""
         await super().shutdown()
@@ -127,7 +120,7 @@ class RedisList(RedisBaseSource):
     async def _begin(self, task: str) -> "Redis":
         """Note this reader, and give back what earlier ones have left."""
         redis = await self._connection.redis()
-        self._readers = f"{self._options.key}:taken:{task}"
+        self._readers = f"{self.options.key}:taken:{task}"
         readers: Any = await redis.smembers(self._readers)
         for reader in readers:
             await self._give_back(redis, text(reader))
@@ -136,17 +129,17 @@ class RedisList(RedisBaseSource):
 
     async def _give_back(self, redis: "Redis", reader: str) -> None:
         """The elements return to the end from which they came, in their order."""
-        taken, side = self._taken(reader), self._options.side.upper()
+        taken, side = self._taken(reader), self.options.side.upper()
         while left := await redis.llen(taken):
             async with redis.pipeline() as pipeline:
                 for _ in range(min(left, AT_ONCE)):
-                    pipeline.lmove(taken, self._options.key, "RIGHT", side)
+                    pipeline.lmove(taken, self.options.key, "RIGHT", side)
                 await pipeline.execute()
         await redis.srem(self._readers, reader)
 
     async def _take(self, redis: "Redis", most: int) -> list[bytes]:
         """The next elements, or an empty list if none arrived within a second."""
-        key, taken, side = self._options.key, self._taken(self._reader), self._options.side.upper()
+        key, taken, side = self.options.key, self._taken(self._reader), self.options.side.upper()
         found: Any = await redis.register_script(_MOVE)([key, taken], [f"{side[0]}POP", min(most, AT_ONCE)])
         if not found:
             first: Any = await redis.blmove(key, taken, 1, side, "RIGHT")

@@ -16,7 +16,7 @@ import msgspec
 
 from collect_node.plugin import (
     Batch,
-    Effect,
+    Checkpoint,
     Permanent,
     PluginContext,
     Position,
@@ -24,6 +24,7 @@ from collect_node.plugin import (
     Record,
     RecordError,
     RunSummary,
+    Sink,
     SinkContext,
     SinkHistory,
 )
@@ -71,29 +72,23 @@ class RedisSinkOptions(RedisOptions, kw_only=True):
             yield report_ignored("max_length", "on a hash or a list", "write to a stream")
 
 
-class RedisSink:
+class RedisSink(Sink[RedisSinkOptions]):
     """Redis hashes, entries of a stream, or elements of a list."""
 
-    effect = Effect.EXACTLY_ONCE
     modes = frozenset({"append", "upsert"})
-    Options = RedisSinkOptions
-
-    def __init__(self) -> None:
-        self.held = 0
-        self.high: Any = None
-        self._steps = Steps(JOINED)
 
     async def initialize(self, context: PluginContext) -> None:
-        self._options: RedisSinkOptions = context.options
+        await super().initialize(context)
         self._connection = Connection(context)
+        self._steps = Steps(JOINED)
 
     @property
-    def full(self) -> bool:
+    def needs_commit(self) -> bool:
         """Whether the sink asks for a commit."""
         return self._steps.full
 
-    async def open(self, context: SinkContext) -> Position:
-        options = self._options
+    async def open(self, context: SinkContext) -> Checkpoint:
+        options = self.options
         if context.mode == "upsert" and options.hash is None:
             raise Permanent(
                 "a list and a stream cannot upsert: remove mode and key, or use hash", code="options"
@@ -101,32 +96,34 @@ class RedisSink:
         self._place = self._state_key(context.task, context.run, context.shard)
         with explained(options):
             found: Any = await (await self._connection.redis()).hgetall(self._place)
-            self.held = int(found.get(b"records", 0))
-            self.high = msgspec.json.decode(found.get(b"high", b"null"))
-            return msgspec.json.decode(found.get(b"position", b"null"))
+            self._records = int(found.get(b"records", 0))
+            position, max_cursor = (
+                msgspec.json.decode(found.get(name, b"null")) for name in (b"position", b"high")
+            )
+            return Checkpoint(position, self._records, max_cursor)
 
     async def write(self, batch: Batch) -> None:
-        form = self._write if self._options.list is None else to_json
+        form = self._write if self.options.list is None else to_json
         self._steps.add(batch.end, [*map(form, batch.records)], batch.bytes)
 
-    async def check(self, batch: Batch) -> None:
-        for record in batch.records if self._options.list is None else ():
+    async def check_batch(self, batch: Batch) -> None:
+        for record in batch.records if self.options.list is None else ():
             self._write(record)
 
-    async def commit(self, expected: Position, to: Position) -> None:
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
         steps = self._steps.take()
-        if not steps or encoded(steps[-1].end) != encoded(to):
-            steps.append(Step(to, []))
-        with explained(self._options):
+        if not steps or encoded(steps[-1].end) != encoded(to.position):
+            steps.append(Step(to.position, []))
+        with explained(self.options):
             redis = await self._connection.redis()
             for step in steps:
-                await self._store(redis, expected, step)
+                await self._store(redis, expected, step, to.max_cursor)
                 expected = step.end
 
     async def publish(self, run: RunSummary) -> None:
         """Only note the run: records are visible once they are committed."""
         key = self._state_key(run.task, "published")
-        with explained(self._options):
+        with explained(self.options):
             async with (await self._connection.redis()).pipeline() as pipeline:
                 # A sorted set that keeps its greatest member, so that a late publish cannot replace a newer one.
                 pipeline.zadd(key, {f"{run.generation:020d} {run.run}": 0})
@@ -134,7 +131,7 @@ class RedisSink:
                 await pipeline.execute()
 
     async def read_history(self, task: str) -> SinkHistory:
-        with explained(self._options):
+        with explained(self.options):
             redis: Any = await self._connection.redis()
             identity = await redis.get(self._state_key(task, "identity")) or b""
             newest = await redis.zrange(self._state_key(task, "published"), -1, -1) or [b"0 "]
@@ -144,7 +141,7 @@ class RedisSink:
         )
 
     async def write_identity(self, task: str, identity: str) -> None:
-        with explained(self._options):
+        with explained(self.options):
             await (await self._connection.redis()).set(self._state_key(task, "identity"), identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:  # noqa: ARG002 -- see the module
@@ -157,7 +154,7 @@ class RedisSink:
         *,
         discard: bool,  # noqa: ARG002 -- nothing is staged
     ) -> Mapping[str, Position]:
-        with explained(self._options):
+        with explained(self.options):
             async with (await self._connection.redis()).pipeline(transaction=False) as pipeline:
                 for shard in shards:
                     pipeline.hget(self._state_key(context.task, context.run, shard), "position")
@@ -166,11 +163,11 @@ class RedisSink:
             shard: msgspec.json.decode(data) for shard, data in zip(shards, positions, strict=True) if data
         }
 
-    async def erase(self, erasure: Erasure) -> int:
-        if (template := self._options.hash) is None:
+    async def erase_records(self, erasure: Erasure) -> int:
+        if (template := self.options.hash) is None:
             raise Permanent("it cannot delete from a list or a stream; ask its consumers", code="plugin")
         found = set()
-        with explained(self._options):
+        with explained(self.options):
             redis: Any = await self._connection.redis()
             pattern = _FIELD.sub("*", re.sub(r"[*?\[\\]", r"\\\g<0>", template))
             async for key in redis.scan_iter(pattern, count=1000, _type="hash"):
@@ -187,7 +184,7 @@ class RedisSink:
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
         pattern = f"_collect:{erasure.task}:*"
-        with explained(self._options):
+        with explained(self.options):
             redis: Any = await self._connection.redis()
             async for key in redis.scan_iter(pattern, count=1000, _type="hash"):
                 stored = await redis.hmget(key, "position", "high")
@@ -200,12 +197,12 @@ class RedisSink:
         await self._connection.close()
 
     def _state_key(self, *names: str) -> str:
-        options = self._options
+        options = self.options
         return f"_collect:{':'.join(names)}:{options.hash or options.list or options.stream}"
 
     def _write(self, record: Record) -> tuple[str, Any]:
         """The key of the hash or stream, and the fields. Raises RecordError if Redis cannot hold it."""
-        options = self._options
+        options = self.options
         fields = packed(record)
         if not fields:
             raise RecordError(record, "the record has no fields with values", code="value")
@@ -219,7 +216,7 @@ class RedisSink:
 
         return _FIELD.sub(value, options.hash or ""), fields
 
-    async def _store(self, redis: "Redis", expected: Position, step: Step) -> None:
+    async def _store(self, redis: "Redis", expected: Position, step: Step, max_cursor: Any) -> None:
         from redis.exceptions import WatchError
 
         async with redis.pipeline() as pipeline:
@@ -229,11 +226,11 @@ class RedisSink:
                 raise PositionMoved(msgspec.json.decode(found))
             pipeline.multi()  # type: ignore[no-untyped-call]  # the driver lacks the type
             self._add(pipeline, step.writes)
-            held = self.held + len(step.writes)
+            held = self._records + len(step.writes)
             place: dict[Any, Any] = {
                 "position": encoded(step.end),
                 "records": held,
-                "high": encoded(self.high),
+                "high": encoded(max_cursor),
             }
             pipeline.hset(self._place, mapping=place)
             pipeline.expire(self._place, KEPT)
@@ -242,15 +239,15 @@ class RedisSink:
             except WatchError:
                 moved: Any = await redis.hget(self._place, "position")
                 raise PositionMoved(msgspec.json.decode(moved or b"null")) from None
-        self.held = held
+        self._records = held
 
     def _add(self, pipeline: "Pipeline", writes: list[Any]) -> None:
-        if self._options.list is not None:
+        if self.options.list is not None:
             if writes:
-                pipeline.rpush(self._options.list, *writes)
-        elif self._options.stream is not None:
+                pipeline.rpush(self.options.list, *writes)
+        elif self.options.stream is not None:
             for key, fields in writes:
-                pipeline.xadd(key, fields, maxlen=self._options.max_length)
+                pipeline.xadd(key, fields, maxlen=self.options.max_length)
         else:
             for key, fields in writes:
                 pipeline.delete(key)

@@ -42,17 +42,17 @@ class RedisStream(RedisBaseSource):
     """Entries of a Redis stream."""
 
     modes = frozenset({"incremental"})
-    continues = True
+    resumes_last_run = True
     Options = RedisStreamOptions
 
     async def discover(self) -> list[Stream]:
-        with explained(self._options):
+        with explained(self.options):
             _, count = await self._ends(await self._connection.redis())
-            return [Stream(name=self._options.key, key=("_id",), records=count)]
+            return [Stream(name=self.options.key, key=("_id",), records=count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yields entries until the stream has been idle for a while."""
-        options, since = self._options, context.request.since
+        options, since = self.options, context.request.since
         known = context.resume or (since.value if since is not None else None)
         clock, position = asyncio.get_running_loop().time, context.resume
         cancellation = Cancellation()
@@ -86,6 +86,6 @@ class RedisStream(RedisBaseSource):
 
     async def _ends(self, redis: "Redis") -> tuple[_Place, int]:
         """The last entry, and how many entries the stream has."""
-        found: Any = await redis.xinfo_stream(self._options.key)
+        found: Any = await redis.xinfo_stream(self.options.key)
         count = int(found["length"])
         return _Place(text(found["last-generated-id"]), int(found.get("entries-added", count))), count

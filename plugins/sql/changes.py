@@ -8,22 +8,13 @@ there afterwards. So no change is missed. A row that changed meanwhile comes twi
 """
 
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import msgspec
 
-from collect_node.plugin import (
-    Batch,
-    CollectContext,
-    CollectRequest,
-    Permanent,
-    PluginContext,
-    Record,
-    ShardPlan,
-    Stream,
-)
+from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Source, Stream
 from collect_node.plugin.options import Idle, InvalidOption, about
 from plugins.sql import relation
 from plugins.sql.connection import HARMLESS, SqlOptions, connected
@@ -57,21 +48,18 @@ class MysqlChangesOptions(SqlOptions):
             )
 
 
-class MysqlChanges:
+class MysqlChanges(Source[MysqlChangesOptions]):
     """Changes of a MySQL or MariaDB table. Each record is a row as it is after the change."""
 
     modes = frozenset({"incremental"})
-    sharded = False
-    continues = True
-    harmless = HARMLESS | {"idle"}
-    Options = MysqlChangesOptions
+    resumes_last_run = True
+    operational_options = HARMLESS | {"idle"}
 
     async def initialize(self, context: PluginContext) -> None:
-        self._context = context
-        self._options: MysqlChangesOptions = context.options
+        await super().initialize(context)
         self._open: list[Mysql] = []
 
-    async def check(self) -> None:
+    async def check_connection(self) -> None:
         """Connect, look for the table, and see whether the server names each changed row."""
         from plugins.sql.binlog import check_settings
 
@@ -84,10 +72,6 @@ class MysqlChanges:
         fields = {column.name: column.kind for column in one.columns.values()}
         return [Stream(name=one.name, fields=fields, key=tuple(column.name for column in one.key))]
 
-    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
-        await self.check()
-        return [ShardPlan(key="0")]
-
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yields the existing rows if nothing was collected before, then the changes until there are no more."""
         db = await self._connected()
@@ -97,7 +81,7 @@ class MysqlChanges:
             end = msgspec.to_builtins(place)
             if end != position:
                 yield Batch(
-                    stream=self._options.stream or one.name,
+                    stream=self.options.stream or one.name,
                     records=records,
                     start=position,
                     end=end,
@@ -111,12 +95,12 @@ class MysqlChanges:
             await self._open.pop().close()
 
     async def _connected(self) -> Mysql:
-        db = cast("Mysql", await connected(self._context))
+        db = cast("Mysql", await connected(self.context))
         self._open.append(db)
         return db
 
     async def _relation(self, db: Mysql) -> Relation:
-        one = await relation.table(db, None, self._options.table, ())
+        one = await relation.table(db, None, self.options.table, ())
         wrong = next((column for column in one.key if column.kind not in KEYS), None)
         if wrong is not None:
             raise Permanent(
@@ -132,7 +116,7 @@ class MysqlChanges:
         """Records, and the place after them."""
         from plugins.sql.binlog import Place, check_settings, end_of_log, follow
 
-        since, options = context.request.since, self._options
+        since, options = context.request.since, self.options
         known = context.resume or (None if since is None else since.value)
         await check_settings(db)
         if known is None:
@@ -147,7 +131,7 @@ class MysqlChanges:
                 yield [{**record, CHANGE: "read"} for record in portion.records], place
             place = msgspec.structs.replace(place, copying=False, after=None)
         changed = time.monotonic()
-        log, schema = await self._connected(), self._options.place.database
+        log, schema = await self._connected(), self.options.place.database
         async for some in follow(db, log, (schema, one.name), one.key, place, context.batch_records):
             yield await _current(db, one, some.rows), some.place
             if some.rows:

@@ -4,9 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
-import msgspec
-
-from collect_node.plugin import PluginContext
+from collect_node.plugin import PluginContext, PluginOptions
 from collect_node.plugin.options import (
     InvalidOption,
     OptionProblem,
@@ -24,7 +22,7 @@ HARMLESS = frozenset({"password", "timeout", "tls"})
 """Options that change how a source reads, not what."""
 
 
-class SqlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class SqlOptions(PluginOptions, kw_only=True):
     """Where the database is."""
 
     url: Annotated[str, about("The database, without the password.", *list_example_urls())] = ""

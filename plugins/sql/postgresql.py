@@ -107,7 +107,7 @@ class Postgresql(ServerDatabase):
     longest = 63
     nulls_last = True
     null_test = "IS NOT DISTINCT FROM NULL"  # IS NULL is also true of a composite value whose fields are null
-    types = {  # noqa: RUF012 -- nobody changes it
+    types = {
         "name": "text",
         "boolean": "boolean",
         "integer": "bigint",

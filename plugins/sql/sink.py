@@ -12,21 +12,21 @@ same moment; the slower one then checks the table again.
 import asyncio
 import random
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
 from collect_node.plugin import (
     Batch,
+    Checkpoint,
     CollectError,
-    Effect,
     Permanent,
-    PluginContext,
     Position,
     PositionMoved,
     RecordError,
     RecordsRefused,
     RunSummary,
+    Sink,
     SinkContext,
     SinkHistory,
 )
@@ -69,7 +69,7 @@ class SqlSinkOptions(SqlOptions):
             f"The types of new columns: {', '.join(KINDS)}. By default they follow the source and the values.",
             {"price": "decimal(10,2)", "paid_at": "timestamp"},
         ),
-    ] = {}  # noqa: RUF012 -- msgspec copies it
+    ] = {}
 
     gone: Annotated[
         Gone,
@@ -102,32 +102,24 @@ class SqlSinkOptions(SqlOptions):
             yield report_ignored("gone", 'unless the mode of the sink is "upsert"', "give the sink a key")
 
 
-class SqlSink:
+class SqlSink(Sink[SqlSinkOptions]):
     """Tables of MySQL, MariaDB, PostgreSQL and SQLite."""
 
-    effect = Effect.EXACTLY_ONCE
     modes = frozenset({"upsert", "append", "replace"})
-    Options = SqlSinkOptions
-    paths = staticmethod(paths)
+    list_paths = staticmethod(paths)
     refuses_at_commit = True
     _writer: Writer
 
     def __init__(self) -> None:
-        self.held = 0
-        self.high: Any = None
         self._db: Database | None = None
         self._pending: dict[str, Pending] = {}
         self._count = self._size = 0
 
     @property
-    def full(self) -> bool:
+    def needs_commit(self) -> bool:
         return self._count >= MOST or self._size >= LARGE
 
-    async def initialize(self, context: PluginContext) -> None:
-        self._host = context
-        self._options: SqlSinkOptions = context.options
-
-    async def open(self, context: SinkContext) -> Position:
+    async def open(self, context: SinkContext) -> Checkpoint:
         """Raises Permanent if a newer run of the task has already opened the table."""
         if context.mode == "upsert" and not context.key:
             raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
@@ -143,7 +135,6 @@ class SqlSink:
             if stored is None:
                 stored = Stored()
                 await self._state.store(context.run, context.shard, stored, self._place)
-        self.held, self.high = stored.records, stored.high
         if not staged:
             await db.enforce_constraints()
         self._writer = Writer(
@@ -154,20 +145,20 @@ class SqlSink:
             context,
             staged=staged,
             replaces=context.replaces or newer,
-            several=STREAM in self._options.table,
-            gone=self._options.gone,
+            several=STREAM in self.options.table,
+            gone=self.options.gone,
         )
-        if STREAM not in self._options.table:
-            await self._writer.destination(self._options.table)
-        return stored.position
+        if STREAM not in self.options.table:
+            await self._writer.destination(self.options.table)
+        return Checkpoint(stored.position, stored.records, stored.high)
 
     async def write(self, batch: Batch) -> None:
         size = self._writer.check(batch.records)
-        if STREAM in self._options.table and not batch.stream:
+        if STREAM in self.options.table and not batch.stream:
             raise Permanent(
                 "the records have no stream to name the table; set `stream` in [source]", code="options"
             )
-        name = self._options.table.replace(STREAM, batch.stream)
+        name = self.options.table.replace(STREAM, batch.stream)
         if not _is_table_name(name):
             raise Permanent(
                 f"the stream {batch.stream!r} gives the invalid table name {name!r}; leave the stream out, or put a "
@@ -182,12 +173,12 @@ class SqlSink:
         self._count += len(batch.records)
         self._size += size
 
-    async def check(self, batch: Batch) -> None:
+    async def check_batch(self, batch: Batch) -> None:
         self._writer.check(batch.records)
 
-    async def commit(self, expected: Position, to: Position) -> None:
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
         """Raises RecordsRefused if the database refuses rows. The next call then stores the other records."""
-        if not self._count and encoded(to) == encoded(expected):
+        if not self._count and encoded(to.position) == encoded(expected):
             return
         conflicts, search = 0, False
         while True:
@@ -210,7 +201,7 @@ class SqlSink:
     async def publish(self, run: RunSummary) -> None:
         db = await self._connected(run.task)
         await Publisher(
-            db, self._state, self._fitter, self._ownership, run=run, gone=self._options.gone
+            db, self._state, self._fitter, self._ownership, run=run, gone=self.options.gone
         ).publish()
 
     async def read_history(self, task: str) -> SinkHistory:
@@ -228,7 +219,7 @@ class SqlSink:
         await self._restart_emptied_upsert(context)
         return await (await self._verifier(context.task)).verify_shards(context, shards, discard=discard)
 
-    async def erase(self, erasure: Erasure) -> int:
+    async def erase_records(self, erasure: Erasure) -> int:
         return await erase(await self._connected(erasure.task), self._state, self._fitter, erasure)
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
@@ -245,15 +236,15 @@ class SqlSink:
 
     async def _restart_emptied_upsert(self, context: SinkContext) -> None:
         verifier = await self._verifier(context.task)
-        await verifier.restart_emptied_upsert(context, deletes=self._options.gone != "keep")
+        await verifier.restart_emptied_upsert(context, deletes=self.options.gone != "keep")
 
     async def _verifier(self, task: str) -> Verifier:
         return Verifier(await self._connected(task), self._state, self._fitter)
 
     async def _connected(self, task: str) -> Database:
         if self._db is None:
-            options = self._options
-            self._db = await connected(self._host, target=f"{options.schema or ''}.{options.table}")
+            options = self.options
+            self._db = await connected(self.context, target=f"{options.schema or ''}.{options.table}")
             self._state = State(self._db, options.schema, task, options.table)
             self._fitter = Fitter(self._db, options.schema, options.types)
             self._ownership = Ownership(self._db, self._state, self._fitter, task)
@@ -261,7 +252,7 @@ class SqlSink:
             await self._ownership.load()
         return self._db
 
-    async def _commit(self, expected: Position, to: Position, *, search: bool) -> None:
+    async def _commit(self, expected: Position, to: Checkpoint, *, search: bool) -> None:
         """Store records and position in one transaction. `search`: find each row that the database refuses.
 
         A search excludes the other shards. MySQL keeps the locks of statements that were undone, and these would make
@@ -281,9 +272,8 @@ class SqlSink:
             await db.check_immediately()
             if refusals := await self._writer.write(writes, search=search):
                 raise _RolledBack(refusals)
-            held = found.records + self._count
-            await state.store(context.run, context.shard, Stored(to, held, self.high), self._place)
-        self.held = held
+            stored = Stored(to.position, found.records + self._count, to.max_cursor)
+            await state.store(context.run, context.shard, stored, self._place)
 
     def _discard(self, refusals: Sequence[Refusal]) -> RecordsRefused:
         """Remove the refused records from those that wait for the commit."""

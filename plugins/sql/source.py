@@ -30,6 +30,7 @@ from collect_node.plugin import (
     Record,
     ShardPlan,
     Since,
+    Source,
     Stream,
     ordering,
 )
@@ -70,7 +71,7 @@ class SqlSourceOptions(SqlOptions):
             "The schema of `table` (in MySQL, a database). Without `table`: collect all its tables.", "public"
         ),
     ] = None
-    exclude: Annotated[list[str], about("Tables of `schema` to leave out.", ["audit_*"])] = []  # noqa: RUF012 -- msgspec copies it
+    exclude: Annotated[list[str], about("Tables of `schema` to leave out.", ["audit_*"])] = []
     query: Annotated[
         str | None, about("A SELECT that returns the columns of `key`.", "SELECT id, total FROM orders")
     ] = None
@@ -112,31 +113,29 @@ class SqlSourceOptions(SqlOptions):
         return self.query is None and self.table is None
 
 
-class SqlSource:
+class SqlSource(Source[SqlSourceOptions]):
     """Tables, views and queries of MySQL, MariaDB, PostgreSQL and SQLite."""
 
     modes = frozenset({"full", "incremental", "range"})
-    harmless = HARMLESS
-    Options = SqlSourceOptions
-    paths = staticmethod(paths)
+    operational_options = HARMLESS
+    list_paths = staticmethod(paths)
 
     async def initialize(self, context: PluginContext) -> None:
-        self._context = context
-        self._options: SqlSourceOptions = context.options
+        await super().initialize(context)
         self._db: Database | None = None
-        self.notes: dict[str, Any] = {}
+        self.source_state: dict[str, Any] = {}
 
-    async def warm(self) -> None:
+    async def warm_up(self) -> None:
         """Load the driver, and wake a server that sleeps."""
         await self._connected()
 
-    async def check(self) -> None:
+    async def check_connection(self) -> None:
         """Connect, and look for the tables and columns."""
         await self._relations()
 
     async def discover(self) -> list[Stream]:
         """The tables of the schema."""
-        db, schema = await self._connected(), self._options.schema
+        db, schema = await self._connected(), self.options.schema
         streams = []
         for name, records in (await db.tables(schema)).items():
             found = await db.table(schema, name)
@@ -147,7 +146,7 @@ class SqlSource:
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         relations = await self._relations()
-        if self._options.several:
+        if self.options.several:
             _check_several(relations, request)
         db = await self._connected()
         bound = None if request.since is None else await self._find_bound(relations, request, request.since)
@@ -155,7 +154,7 @@ class SqlSource:
         for one in relations:
             irregular, index_order = await inspect_key(db, one), one.key_index is not None
             adapted = one.adapt(irregular=irregular, index_order=index_order)
-            suffix = INDEX_ORDER * index_order + (f"-{_mark(one.name)}" if self._options.several else "")
+            suffix = INDEX_ORDER * index_order + (f"-{_mark(one.name)}" if self.options.several else "")
             for plan in await self._plan_relation(adapted, request, bound):
                 key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{suffix}"
                 plans.append(msgspec.structs.replace(plan, key=key))
@@ -167,19 +166,19 @@ class SqlSource:
         db = await self._connected()
         if bound is None or request.since is None:
             return await plan_shards(db, one, request)
-        last = msgspec.convert(request.notes.get(one.name, ()), Note)
+        last = msgspec.convert(request.source_state.get(one.name, ()), Note)
         plans, boundary = await plan_incremental_shards(db, one, request, bound, last)
         if boundary.note != last:
-            self.notes[one.name] = msgspec.to_builtins(boundary.note)
+            self.source_state[one.name] = msgspec.to_builtins(boundary.note)
         if boundary.unidentified:
-            await self._context.alert(boundary.describe_loss(one.name, request.since.field), critical=True)
+            await self.context.alert(boundary.describe_loss(one.name, request.since.field), critical=True)
         return plans
 
     async def _find_bound(
         self, relations: list[Relation], request: CollectRequest, since: Since
     ) -> UpperBound:
         """Fix the upper bound of an incremental run. All tables share it, because they share the cursor."""
-        db, latest = await self._connected(), find_future_limit(self._context.clock())
+        db, latest = await self._connected(), find_future_limit(self.context.clock())
         values = []
         for one in relations:
             paged = not is_native(
@@ -190,10 +189,10 @@ class SqlSource:
         top = functools.reduce(ordering.highest, values)
         if top is None:
             return UpperBound(since.value, latest)
-        pending = msgspec.convert(request.notes.get(PENDING), PendingBound | None)
+        pending = msgspec.convert(request.source_state.get(PENDING), PendingBound | None)
         horizon = await find_horizon(db, [one.source for one in relations], top, pending)
         if (still_pending := horizon and horizon.pending) != pending:
-            self.notes[PENDING] = msgspec.to_builtins(still_pending)
+            self.source_state[PENDING] = msgspec.to_builtins(still_pending)
         if horizon is None:
             return UpperBound(top, latest)
         safe = ordering.highest(since.value, horizon.value)
@@ -202,7 +201,7 @@ class SqlSource:
             if safe is not None:
                 return UpperBound(top, latest, horizon=safe)
         if safe == since.value and ordering.after(safe)(top):
-            await self._context.alert(
+            await self.context.alert(
                 f"{db.where}: new rows are not collected until open transactions end (process ids: "
                 f"{list(horizon.processes)}), because these may still commit rows with a lower {since.field!r}"
             )
@@ -221,20 +220,20 @@ class SqlSource:
         async for portion in rows.portions(low, end, min(context.batch_records, BATCH)):
             sifted = sift(portion.records)
             yield Batch(
-                stream=self._options.stream or one.name,
+                stream=self.options.stream or one.name,
                 records=sifted.records,
                 start=position,
                 end=portion.end,
                 bytes=_size(portion.records),
                 rejected=[*portion.rejected, *sifted.rejected],
                 dropped=sifted.dropped,
-                high=sifted.high,
+                max_cursor=sifted.high,
                 fields=fields,
             )
             position = portion.end
         if position is None and context.shard.start is None:  # no row: a sink can still create an empty copy
             fields = {name: column.kind for name, column in one.columns.items()}
-            yield Batch(self._options.stream or one.name, [], None, None, fields=fields)
+            yield Batch(self.options.stream or one.name, [], None, None, fields=fields)
 
     async def shutdown(self) -> None:
         if self._db is not None:
@@ -243,12 +242,12 @@ class SqlSource:
 
     async def _connected(self) -> Database:
         if self._db is None:
-            self._db = await connected(self._context)
+            self._db = await connected(self.context)
         return self._db
 
     async def _relations(self) -> list[Relation]:
         """Everything that the options name."""
-        options, db = self._options, await self._connected()
+        options, db = self.options, await self._connected()
         if options.query is not None:
             return [await relation.query(db, options.query, options.keys)]
         if options.table is not None:
@@ -260,14 +259,14 @@ class SqlSource:
 
     async def _table_of_schema(self, name: str) -> Relation:
         """Tables that inherit from this one are collected on their own, so their rows are left out here."""
-        options = self._options
+        options = self.options
         return await relation.table(
             await self._connected(), options.schema, name, options.keys, children=False
         )
 
     async def _relation_of(self, shard: str) -> Relation:
         """What the shard with this key reads."""
-        options, db = self._options, await self._connected()
+        options, db = self.options, await self._connected()
         if not options.several:
             return (await self._relations())[0]
         mark = shard.partition("-")[2]

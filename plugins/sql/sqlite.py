@@ -86,7 +86,7 @@ class Sqlite(Database):
     hidden = ROWID
     typed = False
     lock = share = ""  # a transaction locks the file
-    types = {  # noqa: RUF012 -- nobody changes it
+    types = {
         "": "",
         **dict.fromkeys(("name", "text", "date", "time", "datetime", "timestamp", "binary", "json"), "TEXT"),
         **dict.fromkeys(("boolean", "integer"), "INTEGER"),

@@ -1,4 +1,4 @@
-"""Reports what the database still has of a task's runs; see `collect_node.plugin.VerifiableSink`.
+"""Reports what the database still has of a task's runs; see `collect_node.plugin.Sink`.
 
 A restore or a failover takes the state tables back together with the records, so the state tables reveal it. A table
 that was dropped, truncated or restored alone leaves them as they are. To notice that, each publish records how many

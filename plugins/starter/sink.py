@@ -1,7 +1,7 @@
 """A working sink to start from. To write to your own system, change `SinkOptions` and the statements.
 
 It stores the records and the position of their shard in one transaction. So each record is stored once, even if a node
-dies. If your system has no transactions, set `effect = Effect.AT_LEAST_ONCE`, and return `context.resume` from `open`.
+dies. If your system has no transactions, subclass `AppendSink` instead, and keep only `write`.
 """
 
 import json
@@ -12,12 +12,14 @@ import msgspec
 
 from collect_node.plugin import (
     Batch,
-    Effect,
+    Checkpoint,
     PluginContext,
+    PluginOptions,
     Position,
     PositionMoved,
     Record,
     RunSummary,
+    Sink,
     SinkContext,
 )
 from collect_node.plugin.options import about
@@ -31,7 +33,7 @@ to_json = msgspec.json.Encoder(decimal_format="number").encode
 """A record may hold a `decimal.Decimal`, which `json.dumps` refuses."""
 
 
-class SinkOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class SinkOptions(PluginOptions, kw_only=True):
     """The keys of `[sink]` next to `plugin`."""
 
     path: Annotated[
@@ -39,35 +41,34 @@ class SinkOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     ]
 
 
-class Sink:
+class StarterSink(Sink[SinkOptions]):
     """Records as JSON in an SQLite file. Stores each record exactly once."""
 
-    Options = SinkOptions
-    effect = Effect.EXACTLY_ONCE
     modes = frozenset({"append", "replace"})
 
     @staticmethod
-    def paths(options: SinkOptions) -> tuple[str, ...]:
+    def list_paths(options: SinkOptions) -> tuple[str, ...]:
         """The files that it writes. The node checks them at submit."""
         return (options.path,)
 
     async def initialize(self, context: PluginContext) -> None:
         """Open connections here. `context` has the options and what the node provides."""
+        await super().initialize(context)
         file = context.roots.resolve(context.options.path)
         file.parent.mkdir(parents=True, exist_ok=True)
         self._db = sqlite3.connect(file, isolation_level=None, timeout=60)
         self._db.executescript(TABLES)
         self._records: list[Record] = []
 
-    async def open(self, context: SinkContext) -> Position:
+    async def open(self, context: SinkContext) -> Checkpoint:
         self._shard, self._generation = (context.task, context.run, context.shard), context.generation
-        return self._position()
+        return Checkpoint(self._position())
 
     async def write(self, batch: Batch) -> None:
         """To refuse one record, raise `RecordError` before you take any."""
         self._records += batch.records
 
-    async def commit(self, expected: Position, to: Position) -> None:
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
         """Another node may have worked on the same shard. Its records then win, and these are dropped."""
         records, self._records = self._records, []
         with _Transaction(self._db):
@@ -75,7 +76,9 @@ class Sink:
                 raise PositionMoved(position)
             rows = [(*self._shard, self._generation, to_json(record).decode()) for record in records]
             self._db.executemany("INSERT INTO written VALUES (?, ?, ?, ?, 0, ?)", rows)
-            self._db.execute("REPLACE INTO positions VALUES (?, ?, ?, ?)", (*self._shard, json.dumps(to)))
+            self._db.execute(
+                "REPLACE INTO positions VALUES (?, ?, ?, ?)", (*self._shard, json.dumps(to.position))
+            )
 
     async def publish(self, run: RunSummary) -> None:
         """Make the records of a run visible at once. They replace older ones if the run or a changed task says so.

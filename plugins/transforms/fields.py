@@ -13,7 +13,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from collect_node.plugin import Batch, Permanent, PluginContext, Record, Rejected
+from collect_node.plugin import Batch, Permanent, PluginContext, PluginOptions, Record, Rejected, Transform
 from collect_node.plugin.options import InvalidOption, OptionProblem, Secret, Usage, about, report_ignored
 from plugins import formats
 from plugins.files.reading.casts import Type
@@ -26,7 +26,7 @@ Change = Callable[[Sequence[Any]], Sequence[Any]]
 """The new values of a column. A ValueError stands for a value that cannot be changed."""
 
 
-class FieldsOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class FieldsOptions(PluginOptions, kw_only=True):
     flatten: Annotated[
         str,
         about(
@@ -115,8 +115,8 @@ class FieldsOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             return None
         return self.rename.get(name, name)
 
-    def origin(self, name: str) -> str:
-        """The name that a field had before: see `collect_node.plugin`."""
+    def source_field(self, name: str) -> str:
+        """Return the name that a field had before; see `Transform.source_field`."""
         if name in self.set or self.stream:
             return ""
         for old, new in self.rename.items():
@@ -148,15 +148,14 @@ class FieldsOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             raise InvalidOption(option, f"{name!r} is dropped", remedy=f"{remedy}, or remove it here")
 
 
-class FieldsTransform:
+class FieldsTransform(Transform[FieldsOptions]):
     """Renames, drops, converts and masks fields, and filters records."""
 
-    Options = FieldsOptions
-    origin = staticmethod(FieldsOptions.origin)
+    source_field = staticmethod(FieldsOptions.source_field)
 
     async def initialize(self, context: PluginContext) -> None:
-        options: FieldsOptions = context.options
-        self._options = options
+        await super().initialize(context)
+        options = self.options
         self._conditions = [condition(text) for text in options.conditions]
         self._changes: list[tuple[str, Change]] = [
             (name, conversion(kind, options.formats.get(name), options.null))
@@ -169,7 +168,7 @@ class FieldsTransform:
         self._inner = [] if options.flatten else [name for name in sorted(named) if "." in name]
 
     def apply(self, batch: Batch) -> Batch:
-        options = self._options
+        options = self.options
         if options.stream not in ("", batch.stream):
             return batch
         records, faults = batch.records, dict[int, str]()
@@ -201,11 +200,11 @@ class FieldsTransform:
         names, fault = self._names(tuple(record))
         if fault:
             faults[number] = fault
-        return {new: record[old] for old, new in names} | self._options.set
+        return {new: record[old] for old, new in names} | self.options.set
 
     def _named(self, fields: Iterable[str]) -> tuple[list[tuple[str, str]], str]:
         """The old and new names of the fields that stay, and the error if two names collide."""
-        names = [(old, new) for old in fields if (new := self._options.renamed(old)) is not None]
+        names = [(old, new) for old in fields if (new := self.options.renamed(old)) is not None]
         origins: dict[str, str] = {}
         for old, new in names:
             if new in origins:
@@ -216,7 +215,7 @@ class FieldsTransform:
 
     def _kinds(self, fields: Mapping[str, str]) -> dict[str, str]:
         """The types that the JSON values do not show."""
-        options = self._options
+        options = self.options
         changed = options.types.keys() | options.mask
         stay = {
             new: kind

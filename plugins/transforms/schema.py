@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from collect_node.plugin import Batch, Dropped, Permanent, PluginContext, Rejected
+from collect_node.plugin import Batch, Dropped, Permanent, PluginContext, PluginOptions, Rejected, Transform
 from collect_node.plugin.exact_json import text_of
 from collect_node.plugin.options import InvalidOption, about
 
@@ -14,7 +14,7 @@ MOST = 1000
 """The most new fields that a shard reports per stream. Objects keyed by id would otherwise add fields without end."""
 
 
-class SchemaOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class SchemaOptions(PluginOptions, kw_only=True):
     new_fields: Annotated[
         Literal["evolve", "discard", "freeze"],
         about(
@@ -41,19 +41,17 @@ class SchemaOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             raise InvalidOption("required", f"{unknown[0]!r} is not in fields", remedy="add it to fields")
 
 
-class SchemaTransform:
+class SchemaTransform(Transform[SchemaOptions]):
     """Decides what happens when the source has new fields."""
 
-    Options = SchemaOptions
-    harmless = frozenset({"new_fields", "fields", "required"})
+    operational_options = frozenset({"new_fields", "fields", "required"})
 
     async def initialize(self, context: PluginContext) -> None:
-        self._options: SchemaOptions = context.options
-        self._known = context.known
-        self.found: dict[str, list[str]] = {}
+        await super().initialize(context)
+        self._known = context.known_fields
 
     def apply(self, batch: Batch) -> Batch:
-        options, stream = self._options, batch.stream
+        options, stream = self.options, batch.stream
         if options.stream not in ("", stream):
             return batch
         shapes = set(map(tuple, batch.records))
@@ -69,14 +67,14 @@ class SchemaTransform:
         return batch
 
     def _note(self, stream: str, new: Sequence[str]) -> None:
-        """Add to `found`. Replaces the dict, because the node may still hold the old one."""
-        before = self.found.get(stream, [])
+        """Add to `new_fields`. Replaces the dict, because the node may still hold the old one."""
+        before = self.new_fields.get(stream, [])
         more = [name for name in new if name not in before]
         if more and len(before) < MOST:
-            self.found = {**self.found, stream: [*before, *more][:MOST]}
+            self.new_fields = {**self.new_fields, stream: [*before, *more][:MOST]}
 
     def _refusal(self, field: str) -> str:
-        add = "add it to fields, or " if self._options.fields else ""
+        add = "add it to fields, or " if self.options.fields else ""
         return (
             f"the source has a new field {field!r}; {add}set new_fields to evolve to accept it, or to discard to leave "
             "it out, then run `collect apply FILE` and `collect retry TASK`"

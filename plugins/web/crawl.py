@@ -10,7 +10,7 @@ A record always has the URL from which its content came. A redirect only adds it
 A finished shard is compared with the last published crawl (`plugins.web.losses`), and fails if it has lost pages. To
 find that crawl, each plan notes its own name, and each finished shard stores its last position under that name in the
 durable cache. The node passes on only the notes of published runs. There is no note after the task has changed, or
-after a crawl by version 1.0.0. The positions then come from `CollectRequest.replaced`, and less can be compared.
+after a crawl by version 1.0.0. The positions then come from `replaced_positions`, and less can be compared.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ import hashlib
 import time
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -35,6 +35,7 @@ from collect_node.plugin import (
     Rejected,
     Retryable,
     ShardPlan,
+    Source,
 )
 from plugins.http.cached import VALIDATORS_KEPT
 from plugins.http.session import MAX_REDIRECTS
@@ -60,48 +61,46 @@ REMEDY = (
 _decode_page = msgspec.msgpack.Decoder(Page).decode
 
 
-class CrawlSource:
+class CrawlSource(Source[CrawlOptions]):
     """Pages of web sites, found by their links or in sitemaps."""
 
-    Options = CrawlOptions
-    budgeted = True
-    steady = False
-    harmless = frozenset(
+    limits_own_rate = True
+    deterministic = False
+    operational_options = frozenset(
         {"concurrency", "delay", "headers", "max_bytes", "max_lost_pages", "timeout", "user_agent"}
     )
-    notes: dict[str, Any] = {}  # noqa: RUF012 -- replaced by `plan`
+    tracks_changes = True
 
     @staticmethod
-    def hosts(options: CrawlOptions) -> list[str]:
+    def list_hosts(options: CrawlOptions) -> list[str]:
         """Secrets are in `headers`, which no other hosts get."""
         return options.urls
 
     async def initialize(self, context: PluginContext) -> None:
-        self._context = context
+        await super().initialize(context)
         self._seeds: defaultdict[str, list[str]] = defaultdict(list)
         """Key of a shard -> where it starts."""
         for url in filter(None, map(normal, context.options.urls)):
             self._seeds[_digest("" if context.options.hosts else site_of(url))].append(url)
 
-    async def warm(self) -> None:
+    async def warm_up(self) -> None:
         for seeds in list(self._seeds.values())[:WARM_SITES]:
-            await Visitor(self._context, seeds).warm(seeds[0])
+            await Visitor(self.context, seeds).warm(seeds[0])
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         """A shard has no fixed end, so its `end` carries the name of this crawl and a reference to the last one."""
-        self.notes = {"crawl": _digest([request.task, request.run])}
+        self.source_state = {"crawl": _digest([request.task, request.run])}
         return [
             ShardPlan(
-                key=key, end=[self.notes["crawl"], _find_last_crawl(request, key)], affinity=site_of(seeds[0])
+                key=key,
+                end=[self.source_state["crawl"], _find_last_crawl(request, key)],
+                affinity=site_of(seeds[0]),
             )
             for key, seeds in self._seeds.items()
         ]
 
     def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        return _Crawl(self._context, self._seeds[context.shard.key]).batches(context)
-
-    async def shutdown(self) -> None:
-        """Nothing to release: the session belongs to the node."""
+        return _Crawl(self.context, self._seeds[context.shard.key]).batches(context)
 
 
 def _find_last_crawl(request: CollectRequest, key: str) -> str | list[Position] | None:
@@ -109,11 +108,15 @@ def _find_last_crawl(request: CollectRequest, key: str) -> str | list[Position] 
 
     With `hosts`, one shard covers all sites. The position None stands for a shard that is no longer known.
     """
-    if request.notes or request.replaced is None:
-        return request.notes.get("crawl")
-    if not request.replaced:
+    if request.source_state or request.replaced_positions is None:
+        return request.source_state.get("crawl")
+    if not request.replaced_positions:
         return [None]
-    return [position for old, position in request.replaced.items() if old == key or _digest("") in (old, key)]
+    return [
+        position
+        for old, position in request.replaced_positions.items()
+        if old == key or _digest("") in (old, key)
+    ]
 
 
 class _Visit(NamedTuple):

@@ -21,12 +21,12 @@ from yarl import URL
 from collect_node.plugin import (
     Batch,
     CollectContext,
-    CollectRequest,
     Permanent,
     PluginContext,
+    PluginOptions,
     Record,
     Retryable,
-    ShardPlan,
+    Source,
 )
 from collect_node.plugin.options import MaybeSecret, about, check_headers, needs
 from plugins.http.answer import judge
@@ -44,7 +44,7 @@ _REFERENCES = re.compile(rb"(?:&#(?:\d{5,20}|x[\da-f]{4,20});)+", re.IGNORECASE)
 _TIMES = {"published": "timestamp", "updated": "timestamp"}
 
 
-class FeedOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class FeedOptions(PluginOptions, kw_only=True):
     url: Annotated[str, about("The feed.", "https://example.org/feed.xml")]
     headers: Annotated[
         dict[str, MaybeSecret], about("Headers.", {"Authorization": {"secret": "API_TOKEN"}})
@@ -59,28 +59,23 @@ class FeedOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         check_headers(self.headers)
 
 
-class FeedSource:
+class FeedSource(Source[FeedOptions]):
     """Entries of an RSS or Atom feed."""
 
-    Options = FeedOptions
     modes = frozenset({"full", "incremental"})
-    sharded = False
-    continues = True
-    budgeted = True
-    steady = False
-    harmless = frozenset({"headers", "max_bytes", "timeout"})
+    resumes_last_run = True
+    limits_own_rate = True
+    deterministic = False
+    operational_options = frozenset({"headers", "max_bytes", "timeout"})
 
     async def initialize(self, context: PluginContext) -> None:
-        self._options: FeedOptions = context.options
+        await super().initialize(context)
         self._client = Client(context, None)
 
-    async def warm(self) -> None:
+    async def warm_up(self) -> None:
         import feedparser  # noqa: F401 -- loading it is the purpose
 
-        await self._client.warm(URL(self._options.url))
-
-    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
-        return [ShardPlan(key="0")]
+        await self._client.warm(URL(self.options.url))
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         if context.resume is not None:  # the only batch is stored
@@ -93,10 +88,10 @@ class FeedSource:
         new = [record for mark, record in entries.items() if mark not in seen]
         gone = [mark for mark in seen if mark not in entries]
         end = [" ".join([*entries, *gone[: max(GONE, len(seen) - len(entries))]])]
-        yield Batch(self._options.stream, new, None, end, len(answer.body), fields=_TIMES)
+        yield Batch(self.options.stream, new, None, end, len(answer.body), fields=_TIMES)
 
     async def _fetch(self) -> Answer:
-        options = self._options
+        options = self.options
         request = Request(
             method="GET",
             url=URL(options.url),
@@ -108,9 +103,6 @@ class FeedSource:
         answer = await self._client.ask(lambda _: request)
         judge(answer, (), self._client.now())
         return answer
-
-    async def shutdown(self) -> None:
-        """Nothing to release: the session belongs to the node."""
 
 
 def _marks(cursor: Any) -> list[str]:

@@ -4,6 +4,7 @@ from typing import Annotated
 
 import msgspec
 
+from collect_node.plugin import PluginOptions
 from collect_node.plugin.options import InvalidOption, MaybeSecret, about, check_headers, needs
 from plugins.http.options import LARGEST
 from plugins.http.session import CONNECTIONS_PER_HOST
@@ -11,7 +12,7 @@ from plugins.web.page import Selectors, selector_fault
 from plugins.web.urls import check_address
 
 
-class CrawlOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class CrawlOptions(PluginOptions, kw_only=True):
     urls: Annotated[
         list[str],
         about("Where to start: pages or sitemaps.", ["https://example.org/sitemap.xml"], min_length=1),

@@ -13,13 +13,15 @@ import pytest
 
 from collect_node.plugin import (
     Batch,
+    Checkpoint,
     CollectContext,
     CollectRequest,
     Permanent,
-    PluginContext,
+    PluginOptions,
     RunSummary,
     ShardPlan,
     SinkContext,
+    Transform,
 )
 from collect_node.plugin.testing import (
     FolderRoots,
@@ -31,26 +33,26 @@ from collect_node.plugin.testing import (
     plugin_context,
 )
 from plugins.files.formats.jsonl import JsonlSource
-from plugins.starter.sink import Sink, SinkOptions
-from plugins.starter.source import Source, SourceOptions
+from plugins.starter.sink import SinkOptions, StarterSink
+from plugins.starter.source import SourceOptions, StarterSource
 
 AREA = SourceOptions(area="Indian/")
 
 
-class PlansAnew(Source):
+class PlansAnew(StarterSource):
     _count = itertools.count()
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         return [ShardPlan(key="0", weight=1 + next(self._count))]
 
 
-class StartsAgain(Source):
+class StartsAgain(StarterSource):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         async for batch in super().collect(msgspec.structs.replace(context, resume=None)):
             yield batch
 
 
-class HoldsOn(Source):
+class HoldsOn(StarterSource):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         async for batch in super().collect(context):
             try:
@@ -59,8 +61,8 @@ class HoldsOn(Source):
                 yield batch
 
 
-class IgnoresTheLimit(Source):
-    budgeted = True
+class IgnoresTheLimit(StarterSource):
+    limits_own_rate = True
 
 
 @pytest.mark.parametrize(
@@ -71,7 +73,7 @@ class IgnoresTheLimit(Source):
         (IgnoresTheLimit, "must await context.budget"),
     ],
 )
-async def test_a_faulty_source_is_found(kind: type[Source], rule: str) -> None:
+async def test_a_faulty_source_is_found(kind: type[StarterSource], rule: str) -> None:
     with pytest.raises(AssertionError, match=rule):
         await check_collector(kind, AREA)
 
@@ -86,10 +88,10 @@ async def test_a_source_that_cannot_be_read_has_to_say_so(tmp_path: Path) -> Non
     error = await check_failure(JsonlSource, options, roots=FolderRoots(tmp_path))
     assert isinstance(error, Permanent)
     with pytest.raises(AssertionError, match="raises nothing"):
-        await check_failure(Source, AREA)
+        await check_failure(StarterSource, AREA)
 
 
-class KeepsAll(Sink):
+class KeepsAll(StarterSink):
     """A full run does not replace the one before."""
 
     async def publish(self, run: RunSummary) -> None:
@@ -107,29 +109,27 @@ async def test_a_sink_that_keeps_replaced_records_is_found(tmp_path: Path) -> No
             mode="replace",
         )
 
-    await check_sink(Sink, target, seeds=1)
+    await check_sink(StarterSink, target, seeds=1)
     with pytest.raises(AssertionError, match=r"run 2026-01-02.*: 40 records stored, 20 written"):
         await check_sink(KeepsAll, lambda name: target(f"all-{name}"), seeds=1)
 
 
 async def test_the_starter_sink_keeps_all_digits(tmp_path: Path) -> None:
-    sink = Sink()
+    sink = StarterSink()
     await sink.initialize(plugin_context(SinkOptions(path="a.db"), roots=FolderRoots(tmp_path)))
     await sink.open(SinkContext(task="task", run="run", shard="0"))
     await sink.write(Batch("", [{"price": Decimal("0.12345678901234567890")}], None, 1))
-    await sink.commit(None, 1)
+    await sink.commit(None, Checkpoint(1))
     await sink.shutdown()
     with closing(sqlite3.connect(tmp_path / "a.db")) as db:
         assert db.execute("SELECT record FROM written").fetchall() == [('{"price":0.12345678901234567890}',)]
 
 
-class Upper:
+class Upper(Transform):
     """Writes the text of each record in capitals."""
 
-    class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    class Options(PluginOptions, kw_only=True):
         pass
-
-    async def initialize(self, context: PluginContext) -> None: ...
 
     def apply(self, batch: Batch) -> Batch:
         records = [{**record, "text": record["text"].upper()} for record in batch.records]

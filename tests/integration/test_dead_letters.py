@@ -26,7 +26,7 @@ class SteadySource(CountSource):
 class UnsteadySource(SteadySource):
     """Each reading has other batches, as with a crawl or a program."""
 
-    steady = False
+    deterministic = False
 
     def collect(self, context: Any) -> Any:
         self.options.size = 2 + len(self.opened) % 2

@@ -1,85 +1,79 @@
 """Plugins that do nothing. Their options have every form that the checks know."""
 
-from typing import Any, ClassVar, Literal
+from typing import Any, Literal
 
 import msgspec
 
-from collect_node.plugin import Effect
+from collect_node.plugin import PluginOptions, Sink, Source, Transform
 from collect_node.plugin.options import Secret
 from node.spec.model import SpecContext
 from plugins.registry import Registry
 from plugins.transforms.fields import FieldsTransform
 
 
-class FileOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class FileOptions(PluginOptions, kw_only=True):
     path: str
     delimiter: str = ","
     on_bad_line: Literal["skip", "fail"] = "skip"
     batch: int = 10
 
 
-class ApiOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class ApiOptions(PluginOptions, kw_only=True):
     url: str
     password: Secret | None = None
     headers: dict[str, Secret] = {}
 
 
-class Inert:
-    """All methods of all kinds; none is called by the checks."""
+class InertSource(Source):
+    sharded = True
 
-    effect = Effect.EXACTLY_ONCE
+    def collect(self, context: Any) -> Any: ...
 
-    async def initialize(self, context: Any) -> None: ...
-    async def plan(self, request: Any) -> list[Any]:
-        return []
 
-    async def collect(self, context: Any) -> None: ...
-    async def open(self, context: Any) -> None: ...
+class InertSink(Sink):
+    async def open(self, context: Any) -> Any: ...
     async def write(self, batch: Any) -> None: ...
     async def commit(self, expected: Any, to: Any) -> None: ...
-    async def publish(self, run: Any) -> None: ...
-    async def shutdown(self) -> None: ...
-    def apply(self, batch: Any) -> Any: ...
 
 
-class Files(Inert):
+class Files(InertSource):
     Options = FileOptions
     modes = frozenset({"full", "range", "incremental"})
 
     @staticmethod
-    def paths(options: FileOptions) -> tuple[str, ...]:
+    def list_paths(options: FileOptions) -> tuple[str, ...]:
         return (options.path,)
 
 
-class Api(Inert):
+class Api(InertSource):
     Options = ApiOptions
 
 
-class Queue(Inert):
-    class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class Queue(InertSource):
+    class Options(PluginOptions, kw_only=True):
         pass
 
     modes = frozenset({"incremental"})
-    continues = True
-    replays = False
+    resumes_last_run = True
+    replayable = False
 
 
-class Store(Inert):
+class Store(InertSink):
     Options = FileOptions
     modes = frozenset({"append", "upsert"})
-    paths = staticmethod(Files.paths)
+    list_paths = staticmethod(Files.list_paths)
 
 
-class Log(Inert):
-    class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class Log(InertSink):
+    class Options(PluginOptions, kw_only=True):
         quiet: bool = True
 
 
-class Rename(Inert):
-    class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class Rename(Transform):
+    class Options(PluginOptions, kw_only=True):
         fields: dict[str, str]
 
-    modes: ClassVar[frozenset[str]] = frozenset()
+    def apply(self, batch: Any) -> Any: ...
 
 
 def registry() -> Registry:

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import (
+    Checkpoint,
     CollectContext,
     CollectRequest,
     RunSummary,
@@ -71,7 +72,7 @@ class Copy:
             mode="incremental" if field else "full",
             since=Since(field, self.cursor, inclusive, self._keyed) if field else None,
             hints={"shards": self._chance.choice([1, 2, 4])},
-            notes=self._notes,
+            source_state=self._notes,
         )
         source = await self._start(self._source(), self._options)
         try:
@@ -85,16 +86,15 @@ class Copy:
         await sink.publish(RunSummary(task=TASK, run=request.run, shards=[plan.key for plan in plans]))
         await sink.shutdown()
         self.cursor = through_json(ordering.cursor_after(self.cursor, highs))
-        self._notes |= through_json(getattr(source, "notes", {}))
+        self._notes |= through_json(dict(source.source_state))
 
     async def _copy_shard(self, source: Any, request: CollectRequest, plan: ShardPlan) -> Any:
         """Returns the highest value of the cursor field."""
         sink, high = await self._start_sink(), ordering.High()
         key, mode = (["n"], "upsert") if self._keyed else ([], "append")
         try:
-            position = await sink.open(
-                SinkContext(task=TASK, run=request.run, shard=plan.key, key=key, mode=mode)
-            )
+            shard = SinkContext(task=TASK, run=request.run, shard=plan.key, key=key, mode=mode)
+            position = (await sink.open(shard)).position
             for _ in range(200):
                 context = CollectContext(request=request, shard=plan, resume=position, batch_records=3)
                 batches = []
@@ -112,9 +112,9 @@ class Copy:
                     await sink.write(msgspec.structs.replace(batch, records=records, fields={}))
                     self.dead_letters.update((letter.raw["n"], letter.raw["v"]) for letter in batch.rejected)
                     values = ordering.values_of(batch.records, request.since.field) if request.since else []
-                    high = high.over(values if batch.high is None else [batch.high])
+                    high = high.over(values if batch.max_cursor is None else [batch.max_cursor])
                     end = through_json(batch.end)
-                await sink.commit(position, end)
+                await sink.commit(position, Checkpoint(end))
                 position = end
                 if batch is batches[-1]:
                     break

@@ -15,6 +15,7 @@ import uvloop
 
 from collect_node.plugin import (
     Batch,
+    Checkpoint,
     CollectContext,
     CollectRequest,
     Permanent,
@@ -262,7 +263,7 @@ async def test_a_target_gets_a_schema_and_a_part_for_each_commit(bridge: Bridge)
     records: list[dict[str, Any]] = [{"id": 1, "price": 2}, {"id": 2, "price": 2.5, "count": None}]
     for end in (1, 2):
         await sink.write(Batch("orders", records, None, end, fields={"count": "integer"}))
-        await sink.commit(None, end)
+        await sink.commit(None, Checkpoint(end))
     await sink.write(Batch("orders", records, 2, 3))
     await sink.shutdown()
     file, _ = bridge.folder.glob("*.out")
@@ -280,7 +281,7 @@ async def test_nothing_is_committed_if_the_program_fails(bridge: Bridge) -> None
     await sink.open(SinkContext(task="t", run="r", shard="0"))
     await sink.write(Batch("", [{"id": 1}], None, 1))
     with pytest.raises(Retryable, match="killed by signal 9"):
-        await sink.commit(None, 1)
+        await sink.commit(None, Checkpoint(1))
 
 
 async def test_a_careless_tap(bridge: Bridge) -> None:
@@ -302,6 +303,6 @@ async def test_a_run_takes_the_catalog_that_was_read_just_before(
 ) -> None:
     monkeypatch.setattr("plugins.bridges.source.NEAR", 600)
     tap = await bridge.make(TapSource, config={"catalog": CATALOG, "print": [{"type": "STATE", "value": 1}]})
-    for step, starts in ((read, 2), (read, 4), (TapSource.warm, 5), (TapSource.warm, 6), (read, 7)):
+    for step, starts in ((read, 2), (read, 4), (TapSource.warm_up, 5), (TapSource.warm_up, 6), (read, 7)):
         await step(tap)
         assert bridge.metrics.counts["it:starts"] == starts

@@ -21,7 +21,7 @@ from pymongo import MongoClient
 from redis import Redis
 from yarl import URL
 
-from collect_node.plugin import Batch, CollectContext, Retryable, RunSummary, SinkContext
+from collect_node.plugin import Batch, Checkpoint, CollectContext, Retryable, RunSummary, SinkContext
 from collect_node.plugin.options import resolve
 from collect_node.plugin.testing import FolderRoots, plugin_context
 from plugins.http.session import Web
@@ -148,7 +148,7 @@ async def run_plugin(plugin: str, options: dict[str, Any], folder: Path) -> None
         else:
             await instance.open(SinkContext(task="t", run="r", shard="0"))
             await instance.write(Batch("", RECORDS, None, 1))
-            await instance.commit(None, 1)
+            await instance.commit(None, Checkpoint(1))
             await instance.publish(RunSummary(task="t", run="r", shards=("0",), records=len(RECORDS)))
     finally:
         await instance.shutdown()

@@ -51,4 +51,4 @@ async def test_the_types_of_json(tmp_path: Path) -> None:
 async def test_what_is_wrong_shows_before_a_run(tmp_path: Path, path: str, told: str) -> None:
     (tmp_path / "a.csv").write_text("<html><body>Sign in</body></html>")
     with pytest.raises(Permanent, match=told):
-        await (await opened(tmp_path, CsvSource, path)).check()
+        await (await opened(tmp_path, CsvSource, path)).check_connection()

@@ -12,7 +12,7 @@ import pytest
 from pymongo import MongoClient
 from redis import Redis
 
-from collect_node.plugin import Batch, Retryable, RunSummary, SinkContext
+from collect_node.plugin import Batch, Checkpoint, Retryable, RunSummary, SinkContext
 from collect_node.plugin.erasure import Erasure
 from collect_node.plugin.testing import plugin_context
 from node.execution.roots import FolderRoots
@@ -45,7 +45,7 @@ class Stored:
         await sink.initialize(self._context)
         await sink.open(SinkContext(task="t", run=run, shard="0", **mode))
         await sink.write(Batch(stream=stream, records=[dict(one) for one in records], start=None, end=1))
-        await sink.commit(None, 1)
+        await sink.commit(None, Checkpoint(1))
         await sink.publish(RunSummary(task="t", run=run, shards=["0"], records=len(records)))
         await sink.shutdown()
 
@@ -53,7 +53,7 @@ class Stored:
         sink = self._kind()
         await sink.initialize(self._context)
         try:
-            return await sink.erase(Erasure(task=task, field=field, values=values, **more))
+            return await sink.erase_records(Erasure(task=task, field=field, values=values, **more))
         finally:
             await sink.shutdown()
 

@@ -16,7 +16,7 @@ import pytest
 from aiohttp import web
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, CollectError, RunSummary, SinkContext
+from collect_node.plugin import Batch, Checkpoint, CollectError, RunSummary, SinkContext
 from collect_node.plugin.options import OptionErrors, decode, resolve
 from collect_node.plugin.testing import FolderRoots, plugin_context
 from plugins.http.session import Web
@@ -117,14 +117,14 @@ async def failure(plugin: str, options: Any, folder: Path, network: NetworkRules
 
 
 async def _read(source: Any) -> None:
-    await source.check()
+    await source.check_connection()
     await source.plan(full())
 
 
 async def _write(sink: Any) -> None:
     await sink.open(SinkContext(task="t", run="r", shard="0"))
     await sink.write(Batch("", [{"id": 1, "text": LONG}], None, 1))
-    await sink.commit(None, 1)
+    await sink.commit(None, Checkpoint(1))
     await sink.publish(RunSummary(task="t", run="r", shards=("0",), records=1))
 
 

@@ -10,7 +10,7 @@ from bson.decimal128 import Decimal128
 from pymongo import MongoClient
 from redis import Redis
 
-from collect_node.plugin import Batch, Record, RunSummary, SinkContext
+from collect_node.plugin import Batch, Checkpoint, Record, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots, plugin_context
 from plugins.messages import read
 from plugins.mongodb.sink import MongoSink
@@ -37,7 +37,7 @@ async def put(kind: type[Any], folder: Path | None = None, **options: Any) -> No
     await sink.open(SinkContext(task="t", run="r", shard="0"))
     for position, record in enumerate(RECORDS, 1):
         await sink.write(Batch(stream="", records=[record], start=position - 1 or None, end=position))
-        await sink.commit(position - 1 or None, position)
+        await sink.commit(position - 1 or None, Checkpoint(position))
     await sink.publish(RunSummary(task="t", run="r", shards=("0",), records=2))
     await sink.shutdown()
 

@@ -56,7 +56,7 @@ async def test_the_members_that_a_replica_set_names_are_checked(mongodb: str) ->
     await source.initialize(replace(plugin_context(options), network=OnlyLocalhost()))
     try:
         with pytest.raises(Permanent, match=r"127\.0\.0\.1 is refused"):
-            await source.check()
+            await source.check_connection()
     finally:
         await source.shutdown()
     gc.collect()  # the driver may forget a socket, which must not fail a later test

@@ -76,7 +76,7 @@ def test_a_plugin_may_name_its_hosts_itself() -> None:
 
     class Store:
         @staticmethod
-        def hosts(options: Options) -> list[str]:
+        def list_hosts(options: Options) -> list[str]:
             return [f"https://{options.bucket}.store.example.org"]
 
     assert list_recipients(Store, Options("a")) == ["https://a.store.example.org"]

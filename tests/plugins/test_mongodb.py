@@ -18,6 +18,7 @@ from pymongo import MongoClient
 
 from collect_node.plugin import (
     Batch,
+    Checkpoint,
     CollectContext,
     CollectError,
     CollectRequest,
@@ -60,7 +61,7 @@ async def failure(given: PluginContext, request: CollectRequest | None = None) -
     source = MongoSource()
     await source.initialize(given)
     with pytest.raises(CollectError) as caught:
-        await (source.check() if request is None else run(source, request))
+        await (source.check_connection() if request is None else run(source, request))
     await source.shutdown()
     return f"{caught.value.code}: {caught.value}"
 
@@ -121,7 +122,7 @@ async def test_a_refused_login(tmp_path: Path) -> None:
         named = f"mongodb://ann@{server}/shop?authSource=admin"
         source = MongoSource()
         await source.initialize(context(url=named, password="right"))
-        await source.check()
+        await source.check_connection()
         await source.shutdown()
         assert await failure(context(url=named, password="wrong")) == (
             f"credentials: {server} refused the login of ann: check the user in url, the password, and authSource, "
@@ -210,9 +211,11 @@ class Collection:
     async def put(self, run: str, rows: list[dict[str, Any]], start: Any = None, **context: Any) -> None:
         types = context.pop("types", {})
         async with self.sink(types=types) as sink:
-            assert await sink.open(SinkContext(**{"task": "t", "run": run, "shard": "0", **context})) == start
+            assert (
+                await sink.open(SinkContext(**{"task": "t", "run": run, "shard": "0", **context}))
+            ).position == start
             await sink.write(Batch(stream="", records=rows, start=start, end="end"))
-            await sink.commit(start, "end")
+            await sink.commit(start, Checkpoint("end"))
 
     async def publish(self, run: str, **summary: Any) -> None:
         async with self.sink() as sink:
@@ -244,7 +247,7 @@ async def test_types_that_the_source_names(collection: Collection) -> None:
         await sink.open(SinkContext(task="t", run=R1, shard="0", mode="upsert", key=("id",)))
         rows = [row, {"id": 2, "at": "soon"}]
         await sink.write(Batch(stream="", records=rows, start=None, end=1, fields=fields))
-        await sink.commit(None, 1)
+        await sink.commit(None, Checkpoint(1))
     typed = {"id": 1, "at": DAY, "data": b"ab", "price": Decimal128("1.50"), "day": "2024-01-31"}
     assert collection.stored() == [typed, {"id": 2, "at": "soon"}]
 

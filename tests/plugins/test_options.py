@@ -3,7 +3,7 @@ from typing import Literal
 import msgspec
 import pytest
 
-from collect_node.plugin import Retryable
+from collect_node.plugin import PluginOptions, Retryable
 from collect_node.plugin.options import (
     InvalidOption,
     MaybeSecret,
@@ -23,7 +23,7 @@ class Page(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     by: Literal["page", "cursor"] = "page"
 
 
-class Sample(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class Sample(PluginOptions, kw_only=True):
     path: str
     token: Secret | None = None
     headers: dict[str, MaybeSecret] = {}

@@ -42,7 +42,7 @@ async def failure(url: str, **options: Any) -> str:
     context = plugin_context(RabbitSource.Options(**{"url": url, "queue": "none", **options}))
     await source.initialize(context)
     with pytest.raises(CollectError) as caught:
-        await source.check()
+        await source.check_connection()
     await source.shutdown()
     return f"{caught.value.code}: {caught.value}"
 
@@ -59,7 +59,7 @@ async def test_the_network_rules_count(rabbitmq: str) -> None:
     context = plugin_context(RabbitSource.Options(url=rabbitmq, queue="none"))
     await source.initialize(msgspec.structs.replace(context, network=NetworkRules()))
     with pytest.raises(Permanent, match="which is loopback"):
-        await source.check()
+        await source.check_connection()
 
 
 async def test_fields_from_properties_and_messages_that_are_no_records(rabbitmq: str) -> None:
@@ -105,7 +105,7 @@ async def test_a_routing_key_from_the_record(rabbitmq: str) -> None:
     queue = Queue(rabbitmq)
     sink = RabbitSink()
     await sink.initialize(plugin_context(RabbitSink.Options(url=rabbitmq, routing_key="queue-{n}")))
-    assert await sink.open(SinkContext(task="t", run="r", shard="0", resume="here")) == "here"
+    assert (await sink.open(SinkContext(task="t", run="r", shard="0", resume="here"))).position == "here"
     good, bad = {"n": queue.name.removeprefix("queue-")}, {"n": None}
     with pytest.raises(RecordError, match="the field 'n' of the routing key is missing or null"):
         await sink.write(Batch(stream="", records=[good, bad], start=None, end=1))

@@ -12,6 +12,7 @@ from redis.asyncio import Connection
 
 from collect_node.plugin import (
     Batch,
+    Checkpoint,
     CollectContext,
     CollectError,
     Permanent,
@@ -59,7 +60,7 @@ async def failure(url: str, **options: Any) -> str:
     source = RedisStream()
     await source.initialize(plugin_context(RedisStream.Options(**{"url": url, "key": "orders", **options})))
     with pytest.raises(CollectError) as caught:
-        await source.check()
+        await source.check_connection()
     await source.shutdown()
     return f"{caught.value.code}: {caught.value}"
 
@@ -85,7 +86,7 @@ async def test_the_network_rules_count(redis: str) -> None:
     context = plugin_context(RedisStream.Options(url=redis, key="orders"))
     await source.initialize(msgspec.structs.replace(context, network=NetworkRules()))
     with pytest.raises(Permanent, match="which is loopback"):
-        await source.check()
+        await source.check_connection()
 
 
 async def test_values_of_all_types(redis: str, client: Any) -> None:
@@ -163,7 +164,7 @@ async def test_a_hash_is_replaced_and_null_is_no_field(redis: str, client: Any) 
     await sink.initialize(plugin_context(RedisSink.Options(url=f"{redis}/5", hash="order:{id}")))
     await sink.open(SinkContext(task="t", run="r", shard="0"))
     await sink.write(Batch("", [{"id": 1, "a": [1, "ü"], "b": True, "c": None}], None, 1))
-    await sink.commit(None, 1)
+    await sink.commit(None, Checkpoint(1))
     await sink.shutdown()
     assert client.hgetall("order:1") == {"id": "1", "a": '[1,"ü"]', "b": "true"}
 
@@ -179,7 +180,7 @@ async def test_a_commit_is_due_before_the_memory_is_full() -> None:
     sink = RedisSink()
     await sink.initialize(plugin_context(RedisSink.Options(url="redis://127.0.0.1:9", list="orders")))
     batches = 0
-    while not sink.full:
+    while not sink.needs_commit:
         await sink.write(Batch(stream="", records=[{"id": 1}] * 500, start=None, end=1, bytes=500))
         batches += 1
     assert batches == 20

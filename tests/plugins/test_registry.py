@@ -4,14 +4,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from collect_node.plugin import Permanent
+from collect_node.plugin import Batch, Permanent, PluginOptions, Sink
 from plugins.bench import BenchSource, DiscardSink
-from plugins.registry import Registry, UnknownPlugin, fault_of
+from plugins.registry import Registry, UnknownPlugin
 
 
 def points(folder: Path, **entries: str) -> list[importlib.metadata.EntryPoint]:
     return [
-        importlib.metadata.EntryPoint(name=name, value=value, group="collect_node.collectors")
+        importlib.metadata.EntryPoint(name=name, value=value, group="collect_node.sources")
         for name, value in entries.items()
     ]
 
@@ -28,7 +28,7 @@ def test_empty_and_by_hand() -> None:
         registry.collector("bnech")
     assert caught.value.suggestion == "bench"
     assert isinstance(caught.value, Permanent)
-    with pytest.raises(ValueError, match="lacks open, write, commit, publish"):
+    with pytest.raises(ValueError, match="make it a subclass of"):
         registry.add("sink", "wrong", BenchSource)
 
 
@@ -68,7 +68,7 @@ def test_a_broken_plugin_is_reported_and_the_others_go_on(
     assert set(reasons) == {"gone", "exits", "shapeless"}
     assert "no_such_module" in str(reasons["gone"])
     assert "no licence" in str(reasons["exits"])
-    assert "Options" in str(reasons["shapeless"])
+    assert "not a Source" in str(reasons["shapeless"])
     with pytest.raises(UnknownPlugin, match="does not load"):
         registry.collector("gone")
 
@@ -85,6 +85,15 @@ def test_options_must_forbid_unknown_fields() -> None:
         a: int = 0
 
     class Plugin(BenchSource):
-        Options = Loose  # type: ignore[assignment]
+        Options = Loose
 
-    assert "forbid_unknown_fields" in str(fault_of("collector", Plugin))
+    class Incomplete(Sink):
+        async def write(self, batch: Batch) -> None: ...
+
+    with pytest.raises(ValueError, match="Options must be a subclass"):
+        Registry().add("collector", "loose", Plugin)
+    loose = msgspec.defstruct("Loose", [], bases=(PluginOptions,), forbid_unknown_fields=False)
+    with pytest.raises(ValueError, match="forbid_unknown_fields"):
+        Registry().add("collector", "loose", type("Plugin", (BenchSource,), {"Options": loose}))
+    with pytest.raises(ValueError, match="lacks commit, open"):
+        Registry().add("sink", "incomplete", Incomplete)

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import Batch, RecordError, SinkContext
+from collect_node.plugin import Batch, Checkpoint, RecordError, SinkContext
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.sql.sink import SqlSink
@@ -37,16 +37,16 @@ async def test_a_check_refuses_what_a_write_refuses_and_keeps_nothing(
     await sink.write(batch(None, 1, GOOD))
     with pytest.raises(RecordError) as written:
         await sink.write(batch(1, 2, bad))
-    await sink.commit(None, 1)
+    await sink.commit(None, Checkpoint(1))
     await sink.shutdown()
     sink = await opened(tmp_path, kind)
     with pytest.raises(RecordError) as checked:
-        await sink.check(batch(1, 2, GOOD, bad))
+        await sink.check_batch(batch(1, 2, GOOD, bad))
     assert checked.value.record is written.value.record is bad
     assert (checked.value.reason, checked.value.code) == (written.value.reason, written.value.code)
-    await sink.check(batch(1, 2, GOOD))
-    await sink.commit(1, 2)
+    await sink.check_batch(batch(1, 2, GOOD))
+    await sink.commit(1, Checkpoint(2))
     await sink.shutdown()
-    sink = await opened(tmp_path, kind)
-    assert sink.held == 1
+    sink = await sqlite_sink(tmp_path) if kind is SqlSink else await file_sink(tmp_path, kind)
+    assert (await sink.open(SinkContext(task="t", run="r", shard="0"))).committed_records == 1
     await sink.shutdown()

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import Batch, Permanent, Retryable, RunSummary, Sink, SinkContext
+from collect_node.plugin import Batch, Checkpoint, Permanent, Retryable, RunSummary, Sink, SinkContext
 from collect_node.plugin.testing import FolderRoots, made_up, multiset, plugin_context
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.store import FolderStore
@@ -51,7 +51,7 @@ async def write(sink: Sink, rows: list[dict[str, Any]], start: int | None, end: 
 async def committed(base: Path, kind: Make, shard: str, rows: list[dict[str, Any]], mode: str) -> None:
     sink = await opened(base, kind, shard, mode)
     await write(sink, rows, None, 10)
-    await sink.commit(None, 10)
+    await sink.commit(None, Checkpoint(10))
     await sink.shutdown()
 
 
@@ -95,15 +95,15 @@ async def test_a_part_that_vanished_is_not_published(tmp_path: Path) -> None:
 async def test_a_writer_whose_commits_vanished_starts_anew(tmp_path: Path, kind: Make, gone: str) -> None:
     sink = await opened(tmp_path, kind, "a")
     await write(sink, ROWS[:10], None, 10)
-    await sink.commit(None, 10)
+    await sink.commit(None, Checkpoint(10))
     await write(sink, ROWS[10:], 10, 30)
     shutil.rmtree(tmp_path / gone)
     with pytest.raises(Retryable, match="run committed are missing") as caught:
-        await sink.commit(10, 30)
+        await sink.commit(10, Checkpoint(30))
     assert caught.value.code == "sink-lost"
     await sink.shutdown()
     again = await made(tmp_path, kind)
-    assert await again.open(SinkContext(task="t", run=RUN, shard="a")) is None
+    assert (await again.open(SinkContext(task="t", run=RUN, shard="a"))).position is None
     await again.shutdown()
 
 
@@ -111,7 +111,7 @@ async def test_a_writer_whose_commits_vanished_starts_anew(tmp_path: Path, kind:
 async def test_a_shard_that_had_nothing_to_write_is_not_missed(tmp_path: Path, kind: Make) -> None:
     await committed(tmp_path, kind, "a", ROWS, "append")
     empty = await opened(tmp_path, kind, "b")
-    await empty.commit(None, None)
+    await empty.commit(None, Checkpoint(None))
     await empty.shutdown()
     await publish(tmp_path, kind, "a", "b")
 

@@ -111,7 +111,7 @@ async def test_a_change_on_a_later_page_does_not_hide_one_on_an_earlier_page(
 
         class Source(HttpSource):
             async def initialize(self, context: PluginContext) -> None:
-                await super().initialize(msgspec.structs.replace(prepared._context, clock=read_clock))
+                await super().initialize(msgspec.structs.replace(prepared.context, clock=read_clock))
 
         copy = Copy(Source, None, tmp_path, "copy", keyed=keyed)
         for _ in range(2):

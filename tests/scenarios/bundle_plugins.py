@@ -3,40 +3,34 @@
 import asyncio
 import fcntl
 import os
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from pathlib import Path
-
-import msgspec
 
 from collect_node.plugin import (
     Batch,
+    Checkpoint,
     CollectContext,
-    CollectRequest,
-    Effect,
     Permanent,
     PluginContext,
+    PluginOptions,
     Position,
     PositionMoved,
     RecordError,
-    RunSummary,
-    ShardPlan,
+    Sink,
     SinkContext,
+    Source,
 )
 
 
-class Source:
+class SmallSource(Source):
     """One record. `trouble`: "slow", "fails", "refused", or "endless"."""
 
-    class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    class Options(PluginOptions, kw_only=True):
         trouble: str = ""
 
-    sharded = False
-
     async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
         self._trouble = context.options.trouble
-
-    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        return [ShardPlan(key="0")]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         if self._trouble in ("slow", "endless"):
@@ -46,49 +40,39 @@ class Source:
         if context.resume is None:
             yield Batch("", [{"trouble": self._trouble}], None, 1)
 
-    async def shutdown(self) -> None:
-        pass
 
-
-class Sink:
+class SmallSink(Sink):
     """A file for each task. A commit adds the number of its records, so the size of the file is the position."""
 
-    class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    class Options(PluginOptions, kw_only=True):
         folder: str
 
-    effect = Effect.EXACTLY_ONCE
-
     async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
         self._folder, self._records = Path(context.options.folder), 0
 
-    async def open(self, context: SinkContext) -> Position:
+    async def open(self, context: SinkContext) -> Checkpoint:
         self._path = self._folder / context.task
-        return self._position()
+        return Checkpoint(self._position())
 
     def _position(self) -> Position:
         return (self._path.exists() and self._path.stat().st_size) or None
 
-    async def check(self, batch: Batch) -> None:
+    async def check_batch(self, batch: Batch) -> None:
         for record in batch.records:
             if record["trouble"] == "refused":
                 raise RecordError(record, "as ordered")
 
     async def write(self, batch: Batch) -> None:
-        await self.check(batch)
+        await self.check_batch(batch)
         self._records += len(batch.records)
 
-    async def commit(self, expected: Position, to: Position) -> None:
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
         with self._path.open("ab") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             if self._position() != expected:
                 raise PositionMoved(self._position())
             os.write(file.fileno(), b"%d" % self._records)
-
-    async def publish(self, run: RunSummary) -> None:
-        pass
-
-    async def shutdown(self) -> None:
-        pass
 
 
 def install(folder: Path) -> Path:
@@ -97,6 +81,6 @@ def install(folder: Path) -> Path:
     (folder / "small.py").write_bytes(Path(__file__).read_bytes())
     (about / "METADATA").write_text("Name: small\nVersion: 1\n")
     (about / "entry_points.txt").write_text(
-        "[collect_node.collectors]\nsmall = small:Source\n[collect_node.sinks]\nsmall = small:Sink\n"
+        "[collect_node.sources]\nsmall = small:SmallSource\n[collect_node.sinks]\nsmall = small:SmallSink\n"
     )
     return folder

@@ -4,15 +4,14 @@ import datetime as dt
 from collections.abc import AsyncIterator, Sequence
 from typing import Annotated
 
-import msgspec
-
 from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
     Permanent,
-    PluginContext,
+    PluginOptions,
     ShardPlan,
+    Source,
     ordering,
 )
 from collect_node.plugin.options import InvalidOption, about
@@ -20,7 +19,7 @@ from collect_node.plugin.options import InvalidOption, about
 DAY = dt.timedelta(days=1)
 
 
-class DatesOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class DatesOptions(PluginOptions, kw_only=True):
     """The period."""
 
     first: Annotated[dt.date, about("The first day.", "2024-01-01")]
@@ -31,19 +30,15 @@ class DatesOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             raise InvalidOption("last", "is before first", allowed=f"{self.first} or later")
 
 
-class DatesSource:
+class DatesSource(Source[DatesOptions]):
     """A record for each day: date, weekday, day of the year."""
 
     modes = frozenset({"full", "range"})
-    Options = DatesOptions
-
-    async def initialize(self, context: PluginContext) -> None:
-        self._options: DatesOptions = context.options
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         """Full: a shard a year. Range: a shard a slice."""
         if request.range is None:
-            years = range(self._options.first.year, self._options.last.year + 1)
+            years = range(self.options.first.year, self.options.last.year + 1)
             return [
                 ShardPlan(key=str(year), start=f"{year - 1}-12-31", end=f"{year}-12-31") for year in years
             ]
@@ -60,17 +55,14 @@ class DatesSource:
         shard, position = context.shard, context.resume
         wanted = ordering.predicate(*shard.covers) if shard.covers else lambda _: True
         after = position or shard.start
-        day = max(self._options.first, dt.date.fromisoformat(after) + DAY) if after else self._options.first
-        last = min(self._options.last, dt.date.fromisoformat(shard.end)) if shard.end else self._options.last
+        day = max(self.options.first, dt.date.fromisoformat(after) + DAY) if after else self.options.first
+        last = min(self.options.last, dt.date.fromisoformat(shard.end)) if shard.end else self.options.last
         while day <= last:
             end = min(last, day + DAY * (context.batch_records - 1))
             days = [day + DAY * number for number in range((end - day).days + 1)]
             records = [_record(one) for one in days if wanted(one.isoformat())]
             yield Batch(stream="", records=records, start=position, end=end.isoformat(), bytes=len(days) * 50)
             position, day = end.isoformat(), end + DAY
-
-    async def shutdown(self) -> None:
-        """Nothing is held."""
 
 
 def _record(day: dt.date) -> dict[str, object]:

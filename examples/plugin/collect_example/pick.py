@@ -4,11 +4,11 @@ from typing import Annotated
 
 import msgspec
 
-from collect_node.plugin import Batch, PluginContext, Record, RecordError
+from collect_node.plugin import Batch, PluginOptions, Record, RecordError, Transform
 from collect_node.plugin.options import about
 
 
-class PickOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class PickOptions(PluginOptions, kw_only=True):
     """Which fields to keep."""
 
     fields: Annotated[
@@ -20,19 +20,14 @@ class PickOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     strict: Annotated[bool, about("Whether a record that lacks one of them is refused.", False)] = True
 
 
-class PickTransform:
+class PickTransform(Transform[PickOptions]):
     """Keep and rename fields."""
-
-    Options = PickOptions
-
-    async def initialize(self, context: PluginContext) -> None:
-        self._options: PickOptions = context.options
 
     def apply(self, batch: Batch) -> Batch:
         return msgspec.structs.replace(batch, records=[self._picked(record) for record in batch.records])
 
     def _picked(self, record: Record) -> Record:
-        fields = self._options.fields
-        if self._options.strict and (missing := [name for name in fields if name not in record]):
+        fields = self.options.fields
+        if self.options.strict and (missing := [name for name in fields if name not in record]):
             raise RecordError(record, f"has no {', '.join(missing)}", code="missing-field")
         return {new: record[old] for old, new in fields.items() if old in record}

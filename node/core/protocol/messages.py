@@ -4,8 +4,6 @@ Each message is a MessagePack array that begins with the message's name. The rec
 never by the content. `gossip.versions` says what may change between versions.
 """
 
-# ruff: noqa: RUF012 -- msgspec copies mutable defaults
-
 import zlib
 from typing import Annotated, Any, get_args
 

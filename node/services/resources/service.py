@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterable, Sequence
 
+from collect_node.plugin import Source
 from node.clock import boottime
 from node.execution.shared_rate import RENEWAL, rate_name
 from node.problems import refuse
@@ -47,7 +48,7 @@ class Resources(Service):
                 if self._permits.setting(name := rate_name(tenant, key)) is None:
                     self._rates.rate(name, spec.limits.rate)
                 source = spec.source["plugin"]
-                if not getattr(self.host.registry.find("collector", source), "budgeted", False):
+                if not (self.host.registry.find_source(source) or Source).limits_own_rate:
                     detail = f"limits.rate_key {key!r}: the source {source} does not count its requests"
                     raise refuse(422, "invalid", f"{detail}; use limits.rate instead")
 

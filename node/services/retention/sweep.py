@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from structlog import get_logger
 
+from collect_node.plugin import Source
 from collect_node.plugin.erasure import Erasure
 from collect_node.plugin.exact_json import text_of
 from collect_node.schema.tasks import DeletionReport
@@ -175,9 +176,9 @@ class Sweeps:
         )  # fmt: skip
         if erasure.field or rule.dead_letters:
             for reader in self._readers(first, order, plain=bool(erasure.field)):
-                source = self._host.registry.find("collector", reader.effective.spec.source["plugin"])
+                source = self._host.registry.find_source(reader.effective.spec.source["plugin"])
                 erasure = msgspec.structs.replace(
-                    erasure, counted_positions=getattr(source, "counted_positions", False)
+                    erasure, counted_positions=(source or Source).counted_positions
                 )
                 await self._letters(reader, erasure, _since(rule.dead_letters), done)
                 if erasure.field and any(sink["plugin"] != "discard" for sink in reader.effective.spec.sink):

@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from collect_node.plugin import Plugin
 from collect_node.schema.spec import PluginTable, TaskSpec
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem
 from node.clock import wall_ms
@@ -207,8 +208,8 @@ def identity(spec: TaskSpec, registry: Registry) -> Any:
 
 def _weighty(kind: str, table: PluginTable, registry: Registry) -> PluginTable:
     """The options of a plugin, without those that do not affect the result."""
-    harmless = getattr(registry.find(kind, table["plugin"]), "harmless", ())
-    return {name: value for name, value in table.items() if name not in harmless}
+    operational = (registry.find(kind, table["plugin"]) or Plugin).operational_options
+    return {name: value for name, value in table.items() if name not in operational}
 
 
 def _chosen(letters: list[DeadLetterItem], details: dict[str, Any]) -> list[dict[str, Any]]:

@@ -4,12 +4,12 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import ordering
+from collect_node.plugin import Source, ordering
 from collect_node.schema.tasks import TERMINAL
 from node.core.scheduling.run_start import cursor_of
 from node.core.task_view import TaskReader
 from node.problems import refuse
-from plugins.registry import Registry, modes_of
+from plugins.registry import Registry
 
 MAX_BYTES = 256 << 10
 
@@ -17,11 +17,9 @@ MAX_BYTES = 256 << 10
 def state_change(reader: TaskReader, details: dict[str, Any], registry: Registry) -> dict[str, Any]:
     """The arguments of the wish that sets the cursor. Without one the task starts over. Raises Refused 409."""
     spec = reader.effective.current
-    source = registry.find("collector", spec.source["plugin"])
-    compares = (
-        source is not None and hasattr(source, "notes") and modes_of("collector", source) == {"full"}
-    )  # as a crawl does
-    if (spec.mode == "full" and not compares) or not getattr(source, "replays", True):
+    source = registry.find_source(spec.source["plugin"]) or Source
+    compares = source.tracks_changes and source.modes == {"full"}  # as a crawl does
+    if (spec.mode == "full" and not compares) or not source.replayable:
         why = 'its mode is "full"' if spec.mode == "full" else "its source gives each record only once"
         raise refuse(409, "no-state", f"the task has no state that you can change: {why}")
     _require_idle(reader)
@@ -33,7 +31,7 @@ def state_change(reader: TaskReader, details: dict[str, Any], registry: Registry
     cursor = msgspec.json.decode(details["cursor"])
     if spec.incremental is not None:
         return {**wish, "cursor": _like(cursor_of(reader.work, reader.effective.generation), cursor)}
-    if not getattr(source, "continues", False):
+    if not source.resumes_last_run:
         raise refuse(409, "no-state", "the task has no cursor; `collect state reset` makes it start over")
     return {**wish, "cursor": cursor}
 
@@ -44,7 +42,7 @@ def full_refresh(reader: TaskReader, registry: Registry) -> dict[str, Any]:
     Sinks refuse older generations, so the new one is above any that a stopped run has seen in a sink.
     """
     spec, generation = reader.effective.current, reader.effective.generation
-    if not getattr(registry.find("collector", spec.source["plugin"]), "replays", True):
+    if not (registry.find_source(spec.source["plugin"]) or Source).replayable:
         detail = "the source gives each record only once, so the task cannot collect everything again"
         raise refuse(409, "no-state", f"{detail}; --accept-sink continues with the sink as it is")
     _require_idle(reader)

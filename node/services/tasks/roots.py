@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from collect_node.plugin import Effect, Plugin, Sink
 from collect_node.plugin.options import decode
 from collect_node.schema.spec import TaskSpec
 from node.core.machine import Core
@@ -38,7 +39,7 @@ class TaskRoots:
         ]
         for sink in spec.sink:
             plugin = self._registry.find("sink", str(sink["plugin"]))
-            if plugin is not None and getattr(plugin.effect, "value", "") == "at least once":
+            if plugin is not None and issubclass(plugin, Sink) and plugin.effect is Effect.AT_LEAST_ONCE:
                 found.append(
                     f"sink {sink['plugin']} is at least once: a crash or a network partition may duplicate records"
                 )
@@ -64,8 +65,7 @@ def paths_of(registry: Registry, spec: TaskSpec) -> list[str]:
     for role, sections in (("source", [spec.source]), ("sink", spec.sink), ("transform", spec.transform)):
         for section in sections:
             plugin = registry.find(KINDS[role], str(section["plugin"]))
-            paths = getattr(plugin, "paths", None)
-            if plugin is not None and paths is not None:
+            if plugin is not None and plugin.list_paths is not Plugin.list_paths:
                 options = {k: v for k, v in section.items() if k not in HOST_KEYS[role]}
-                found.extend(paths(decode(plugin.Options, options)))
+                found.extend(plugin.list_paths(decode(plugin.Options, options)))
     return found

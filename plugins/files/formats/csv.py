@@ -16,7 +16,7 @@ import itertools
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
-from collect_node.plugin import Permanent, Position, Record, RecordError, SinkContext
+from collect_node.plugin import Checkpoint, Permanent, Record, RecordError, SinkContext
 from collect_node.plugin.erasure import Erasure
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, about
@@ -38,14 +38,14 @@ class CsvSource(FileSource):
 
     Options = CsvOptions
     suffixes = (".csv", ".tsv")
-    _options: CsvOptions
+    options: CsvOptions
 
     def _reader(self, segment: Segment, choose: Choose | None) -> CsvReader:
-        return CsvReader(segment, self._options, choose)
+        return CsvReader(segment, self.options, choose)
 
     def _partition_values(self, unit: Unit, flags: str) -> Record:
         """The option `types` applies to partition columns too."""
-        values, options = super()._partition_values(unit, flags), self._options
+        values, options = super()._partition_values(unit, flags), self.options
         for name in values.keys() & options.types.keys():
             written = layout(options.formats[name]) if name in options.formats else STANDARD
             (values[name],), fits = cast(options.types[name], written).column([values[name]])
@@ -58,7 +58,7 @@ class CsvSource(FileSource):
 
     def _cuts(self, segment: Segment, wanted: int) -> list[int]:
         unit = segment.unit
-        reader = CsvReader(segment, self._options, None)
+        reader = CsvReader(segment, self.options, None)
         try:
             if not unit.plain:
                 count = _count(reader)
@@ -67,7 +67,7 @@ class CsvSource(FileSource):
             if wanted == 1 or first >= last:
                 return cuts(first, (), last)
             aims = targets(first, last, wanted)
-            signs = (self._options.quotechar.encode(), self._options.escape.encode())
+            signs = (self.options.quotechar.encode(), self.options.escape.encode())
             parsed = _contains(unit, [sign for sign in signs if sign])
             return cuts(
                 first, _parsed_cuts(reader, aims) if parsed else line_cuts(unit, aims, reader.line_end), last
@@ -76,9 +76,9 @@ class CsvSource(FileSource):
             reader.close()
 
     def _end(self, unit: Unit) -> int:
-        if not self._options.skip_footer:
+        if not self.options.skip_footer:
             return unit.size
-        reader = CsvReader(Segment(unit), self._options, None)
+        reader = CsvReader(Segment(unit), self.options, None)
         reader.close()
         return reader.last
 
@@ -112,11 +112,11 @@ def _contains(unit: Unit, signs: Sequence[bytes]) -> bool:
 _PLAIN = frozenset({str, int, float})
 
 
-class CsvSinkOptions(FileSinkOptions, kw_only=True, forbid_unknown_fields=True):
+class CsvSinkOptions(FileSinkOptions, kw_only=True):
     columns: Annotated[
         list[str],
         about("The columns, in order. By default those of the first batch of a shard.", ["id", "city"]),
-    ] = []  # noqa: RUF012 -- msgspec copies it
+    ] = []
     delimiter: Annotated[str, about("The character between two fields.", ";")] = ","
     null: Annotated[str, about("The text for null and for missing fields.", "NA")] = ""
     format = "csv"
@@ -137,17 +137,17 @@ class CsvSink(FileSink):
     Options = CsvSinkOptions
     format = "csv"
 
-    async def open(self, context: SinkContext) -> Position:
-        position = await super().open(context)
-        self.columns = list(self._options.columns) or self.columns or list(context.fields)
+    async def open(self, context: SinkContext) -> Checkpoint:
+        checkpoint = await super().open(context)
+        self.columns = list(self.options.columns) or self.columns or list(context.fields)
         self._known = frozenset(self.columns)
-        return position
+        return checkpoint
 
     def _encode(self, records: Sequence[Record]) -> bytes:
         if not self.columns:
             self.columns = list(dict.fromkeys(name for record in records for name in record))
             self._known = frozenset(self.columns)
-        columns, null = self.columns, self._options.null
+        columns, null = self.columns, self.options.null
         for shape in dict.fromkeys(map(tuple, records)):
             if not self._known.issuperset(shape):
                 raise self._refusal(next(record for record in records if tuple(record) == shape))
@@ -174,9 +174,9 @@ class CsvSink(FileSink):
         file.write(self._lines([columns]))
         for name in parts:
             with self._store.open(name) as part, io.TextIOWrapper(part, "utf-8", newline="") as text:
-                rows = csv.DictReader(text, delimiter=self._options.delimiter, restval=self._options.null)
+                rows = csv.DictReader(text, delimiter=self.options.delimiter, restval=self.options.null)
                 while some := [
-                    [row.get(column, self._options.null) for column in columns]
+                    [row.get(column, self.options.null) for column in columns]
                     for row in itertools.islice(rows, 2000)
                 ]:
                     file.write(self._lines(some))
@@ -185,7 +185,7 @@ class CsvSink(FileSink):
         found = 0
         csv.field_size_limit(WIDEST)
         with self._store.open(name) as part, io.TextIOWrapper(part, "utf-8", newline="") as text:
-            rows = csv.reader(text, delimiter=self._options.delimiter)
+            rows = csv.reader(text, delimiter=self.options.delimiter)
             if erasure.field not in (columns := next(rows, [])):
                 return 0
             at = columns.index(erasure.field)
@@ -204,7 +204,7 @@ class CsvSink(FileSink):
             header = part.readline()
             while header.count(b'"') % 2 and (line := part.readline()):  # names may hold line ends
                 header += line
-        return next(csv.reader([header.decode()], delimiter=self._options.delimiter), []), header
+        return next(csv.reader([header.decode()], delimiter=self.options.delimiter), []), header
 
     def _lines(self, rows: list[list[Any]]) -> bytes:
         text = self._written(rows, csv.QUOTE_MINIMAL)
@@ -217,7 +217,7 @@ class CsvSink(FileSink):
 
     def _written(self, rows: Sequence[Sequence[Any]], quoting: Literal[0, 1]) -> str:
         text = io.StringIO()
-        csv.writer(text, delimiter=self._options.delimiter, lineterminator="\n", quoting=quoting).writerows(
+        csv.writer(text, delimiter=self.options.delimiter, lineterminator="\n", quoting=quoting).writerows(
             rows
         )
         return text.getvalue()

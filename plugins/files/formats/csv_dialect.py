@@ -29,7 +29,7 @@ _SEP = re.compile(r'"?sep=([^\r\n"])"?\s*', re.IGNORECASE)
 """Excel writes and reads this line above a table; it names the delimiter."""
 
 
-class CsvOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
+class CsvOptions(FileOptions, kw_only=True):
     delimiter: Annotated[
         str,
         about("One or more characters between two fields. By default detected from the first lines.", ";"),
@@ -47,7 +47,7 @@ class CsvOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
     columns: Annotated[
         list[str],
         about("The names of the columns, in order. Required unless `header` is `true`.", ["id", "city"]),
-    ] = []  # noqa: RUF012 -- msgspec copies it
+    ] = []
     types: Annotated[
         dict[str, Type],
         about(
@@ -55,11 +55,11 @@ class CsvOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
             "are `text`. In a column with a type, an empty field is null.",
             {"price": "number", "sold": "date"},
         ),
-    ] = {}  # noqa: RUF012 -- the same
+    ] = {}
     encoding: Annotated[
         str, about("The encoding of the text. A byte order mark in the file overrides it.", "latin-1")
     ] = "utf-8"
-    null: Annotated[list[str], about("Texts that mean null.", ["NA", ""])] = []  # noqa: RUF012 -- the same
+    null: Annotated[list[str], about("Texts that mean null.", ["NA", ""])] = []
     quoted_null: Annotated[
         bool, about('Whether a text in quotes may mean null. If not, `""` is an empty text.', False)
     ] = True

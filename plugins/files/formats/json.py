@@ -35,7 +35,7 @@ BLOCK = 1 << 18
 """The minimum size of a read, in bytes."""
 
 
-class JsonOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
+class JsonOptions(FileOptions, kw_only=True):
     records: Annotated[
         str,
         about(
@@ -279,7 +279,7 @@ class JsonSource(FileSource):
     typed = True
 
     def _reader(self, segment: Segment, choose: Choose | None) -> JsonReader:
-        return JsonReader(segment, self._options, choose)
+        return JsonReader(segment, self.options, choose)
 
     def _parts(self, segment: Segment, size: float) -> Iterator[Segment]:  # noqa: ARG002 -- a document has no borders
         yield segment

@@ -27,7 +27,7 @@ _decoder = msgspec.json.Decoder(Record)
 _decoder_exactly = msgspec.json.Decoder(Record, float_hook=exact)
 
 
-class JsonlOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
+class JsonlOptions(FileOptions, kw_only=True):
     encoding: Annotated[str, about("The encoding of the text, if it is not UTF-8.", "utf-16")] = "utf-8"
 
 
@@ -80,7 +80,7 @@ class JsonlSource(LineSource):
 _encoder = msgspec.json.Encoder(decimal_format="number")
 
 
-class JsonlSinkOptions(FileSinkOptions, kw_only=True, forbid_unknown_fields=True):
+class JsonlSinkOptions(FileSinkOptions, kw_only=True):
     """The options of every file sink."""
 
     format = "jsonl"
@@ -93,7 +93,7 @@ class JsonlSink(FileSink):
     format = "jsonl"
 
     @property
-    def structs(self) -> bool:
+    def accepts_structs(self) -> bool:
         return self._partitions is None
 
     def _encode(self, records: Sequence[Record]) -> bytes:

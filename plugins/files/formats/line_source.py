@@ -136,7 +136,7 @@ class LineSource(FileSource):
     Reader: type[LineReader]
 
     def _reader(self, segment: Segment, choose: Choose | None) -> LineReader:
-        return self.Reader(segment, self._options, choose)
+        return self.Reader(segment, self.options, choose)
 
     def _cuts(self, segment: Segment, wanted: int) -> list[int]:
         reader = self._reader(segment, None)

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from collect_node.plugin import (
     Batch,
+    Checkpoint,
     Dropped,
     Permanent,
-    Position,
     Record,
     RecordError,
     SinkContext,
@@ -54,7 +54,7 @@ BUFFER = 1 << 20
 MOST_COLUMNS = 5000
 
 
-class ParquetOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
+class ParquetOptions(FileOptions, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
         needs("path", "pyarrow", EXTRA)
@@ -218,7 +218,7 @@ class ParquetSource(FileSource):
 # ---- sink
 
 
-class ParquetSinkOptions(FileSinkOptions, kw_only=True, forbid_unknown_fields=True):
+class ParquetSinkOptions(FileSinkOptions, kw_only=True):
     types: Annotated[
         dict[str, Type],
         about(
@@ -226,7 +226,7 @@ class ParquetSinkOptions(FileSinkOptions, kw_only=True, forbid_unknown_fields=Tr
             "default those of the first batch of a shard.",
             {"price": "number", "sold": "date"},
         ),
-    ] = {}  # noqa: RUF012 -- msgspec copies it
+    ] = {}
     format = "parquet"
 
     def __post_init__(self) -> None:
@@ -383,10 +383,10 @@ class ParquetSink(FileSink):
         self._mixed: list[tuple[pa.Table, list[str]]] = []
         """Rows of many partitions, with the folder of each row. Small tables would need much memory."""
 
-    async def open(self, context: SinkContext) -> Position:
-        position = await super().open(context)
+    async def open(self, context: SinkContext) -> Checkpoint:
+        checkpoint = await super().open(context)
         self._set_columns(self.columns)
-        return position
+        return checkpoint
 
     def _set_columns(self, columns: Sequence[str]) -> None:
         """`columns`: the type and the name of each, with a tab in between."""
@@ -409,7 +409,7 @@ class ParquetSink(FileSink):
 
     def _new_columns(self, records: Sequence[Record]) -> list[str]:
         names = dict.fromkeys(itertools.chain.from_iterable(records))
-        given = {name: _NAMED[kind] for name, kind in self._options.types.items()}
+        given = {name: _NAMED[kind] for name, kind in self.options.types.items()}
         if not self.columns:
             names.update(dict.fromkeys(given))
         elif names.keys() <= self._types.keys():

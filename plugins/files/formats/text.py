@@ -13,7 +13,7 @@ from plugins.files.reading.source import BATCH, Chunk, FileOptions
 from plugins.files.stores.charset import is_text
 
 
-class LinesOptions(FileOptions, kw_only=True, forbid_unknown_fields=True):
+class LinesOptions(FileOptions, kw_only=True):
     field: Annotated[str, about("The field for the line.", "message")] = "line"
     pattern: Annotated[
         str,

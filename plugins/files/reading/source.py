@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from operator import itemgetter
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, ClassVar, TypeVar
 
 import msgspec
 
@@ -31,10 +31,12 @@ from collect_node.plugin import (
     Dropped,
     Permanent,
     PluginContext,
+    PluginOptions,
     Record,
     Rejected,
     Retryable,
     ShardPlan,
+    Source,
     Stream,
     ordering,
 )
@@ -99,7 +101,7 @@ Choose = Callable[[Sample], Selection | None]
 """
 
 
-class FileOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class FileOptions(PluginOptions, kw_only=True):
     path: Annotated[
         str,
         about(
@@ -286,12 +288,12 @@ class PartitionReader(Reader):
         return ordering.values_of(records, field)
 
 
-class FileSource:
+class FileSource(Source):
     """Everything a file collector needs except the format. Subclasses implement `_reader` and `_cuts`."""
 
     modes = frozenset({"full", "incremental", "range"})
     counted_positions = True
-    Options: type[FileOptions] = FileOptions
+    Options: ClassVar[type[Any]] = FileOptions
     suffixes: tuple[str, ...] = ()
     """The file suffixes that identify this format."""
     most = BATCH
@@ -300,24 +302,23 @@ class FileSource:
     """Whether positions are numbers of records in plain files too, because the format has no lines."""
     typed = False
     """Whether the format has numbers. Partition columns are then integers if all their values are."""
-    notes: dict[str, Any] = {}  # noqa: RUF012 -- replaced by `plan`
+    tracks_changes = True
     """How far the plan reads each file; see `plugins.files.reading.seen_files`."""
-    _options: Any
 
     def __init__(self) -> None:
         self._open: list[Place] = []
         self._column_flags = ""
 
     @staticmethod
-    def paths(options: FileOptions) -> tuple[str, ...]:
+    def list_paths(options: FileOptions) -> tuple[str, ...]:
         return () if is_url(options.path) else (options.path,)
 
     @staticmethod
-    def hosts(options: FileOptions) -> list[str]:
+    def list_hosts(options: FileOptions) -> list[str]:
         return hosts_of(options.path, options.s3)
 
     @staticmethod
-    def refuse(options: FileOptions, file: Path) -> None:
+    def check_file(options: FileOptions, file: Path) -> None:
         """Raises InvalidOption if the file is packed in an unsupported way; OSError if it cannot be read."""
         if options.compression != "auto":
             return
@@ -329,7 +330,7 @@ class FileSource:
             raise InvalidOption("path", str(error), allowed=READABLE, remedy=error.remedy) from None
 
     async def initialize(self, context: PluginContext) -> None:
-        self._options = context.options
+        await super().initialize(context)
         self._clock = context.clock
         self._place = await place_of(context)
         self._open.append(self._place)
@@ -342,7 +343,7 @@ class FileSource:
             counted=self.counted,
         )
 
-    async def check(self) -> None:
+    async def check_connection(self) -> None:
         """Raises CollectError if there is no file, or if the first one cannot be read."""
         await asyncio.to_thread(self._first)
 
@@ -351,7 +352,7 @@ class FileSource:
         records = await asyncio.to_thread(self._first)
         names = dict.fromkeys(itertools.chain.from_iterable(records))
         fields = {name: kind_of(record.get(name) for record in records) for name in names}
-        return [Stream(name=self._options.path, fields=fields)]
+        return [Stream(name=self.options.path, fields=fields)]
 
     def _first(self) -> list[Record]:
         """The first records of the first file that has any."""
@@ -379,7 +380,9 @@ class FileSource:
         while found := await self._do(next, segments, None):
             number, segment = found
             reader = await self._do(self._open_segment, segment, self._choose(context), field, flags)
-            reader.structs = context.structs and reader.selection is None and not self._options.file_field
+            reader.structs = (
+                context.accepts_structs and reader.selection is None and not self.options.file_field
+            )
             try:
                 while (chunk := await self._do(reader.take, most, context.batch_bytes)).scanned:
                     end = [number, reader.position] if bundle else reader.position
@@ -396,7 +399,7 @@ class FileSource:
                 and await self._do(unfinished, segment.unit, segment.end)
             ):
                 left = Dropped("the last line has no end yet; the next run reads it", expected=True)
-                yield Batch(self._options.stream, [], position, position, dropped=[left])
+                yield Batch(self.options.stream, [], position, position, dropped=[left])
 
     async def shutdown(self) -> None:
         for place in self._open:
@@ -408,7 +411,7 @@ class FileSource:
 
     def _open_segment(self, segment: Segment, choose: Choose | None, field: str, flags: str) -> Reader:
         """A reader whose records include the partition columns. `field`: the field by which `choose` selects."""
-        values = self._partition_values(segment.unit, flags) if self._options.hive_partitioning else {}
+        values = self._partition_values(segment.unit, flags) if self.options.hive_partitioning else {}
         open_reader = functools.partial(self._reader, segment)
         return PartitionReader(open_reader, values, choose, field) if values else open_reader(choose)
 
@@ -416,7 +419,7 @@ class FileSource:
         return convert_integer_columns(parse_folders(unit), flags)
 
     def _flag_columns(self, inputs: Sequence[Unit]) -> str:
-        return flag_integer_columns(inputs) if self.typed and self._options.hive_partitioning else ""
+        return flag_integer_columns(inputs) if self.typed and self.options.hive_partitioning else ""
 
     def _reader(self, segment: Segment, choose: Choose | None) -> Reader:
         """Open the segment. Raises CollectError."""
@@ -436,24 +439,24 @@ class FileSource:
             return None
         reports = request.range is None or "r" in flags
         return lambda sample: selection_of(
-            context, sample, self._options.formats, reports=reports, new="n" in flags
+            context, sample, self.options.formats, reports=reports, new="n" in flags
         )
 
     def _batch(self, chunk: Chunk, start: Any, end: Any, label: str, selection: Selection | None) -> Batch:
         high = selection.high(chunk.records) if selection is not None else None
-        if field := self._options.file_field:
+        if field := self.options.file_field:
             for record in chunk.records:
                 record[field] = label
         ignored = (Dropped(reason, count, expected=True) for reason, count in chunk.ignored.items())
         return Batch(
-            stream=self._options.stream,
+            stream=self.options.stream,
             records=chunk.records,
             start=start,
             end=end,
             bytes=chunk.size,
             rejected=chunk.rejected,
             dropped=[*chunk.dropped, *ignored],
-            high=high,
+            max_cursor=high,
         )
 
     # ---- planning
@@ -465,14 +468,14 @@ class FileSource:
         size = sum(unit.size for unit in found) / wanted if wanted else PART
         if request.mode == "full":
             return self._shards([self._whole(unit) for unit in found], size)
-        new, replaced, _ = self._unread(found, request.notes)
+        new, replaced, _ = self._unread(found, request.source_state)
         if request.range is None:
             plans = self._shards(replaced, size)
             return plans + self._shards(new, size, first=len(plans), flags="n")
         plans = []
-        if request.ranges or not request.notes:
+        if request.ranges or not request.source_state:
             plans = self._slices(request.range.field, range_slices(request), found, size)
-        late = self._shards(new, size, first=len(plans), flags="nr") if request.notes else []
+        late = self._shards(new, size, first=len(plans), flags="nr") if request.source_state else []
         return plans + late
 
     def _whole(self, unit: Unit) -> Segment:
@@ -481,10 +484,10 @@ class FileSource:
     def _unread(self, found: list[Unit], notes: Mapping[str, Any]) -> Unread:
         """What no earlier run has read, and what was replaced since, or may have been."""
         result = unread(found, notes, self._end_of_lines, self._behind)
-        self.notes = result.notes
-        if len(notes) + len(self.notes) > MOST_KNOWN:
+        self.source_state = result.notes
+        if len(notes) + len(self.source_state) > MOST_KNOWN:
             raise Permanent(
-                f"path {self._options.path!r}: more than {MOST_KNOWN:,} files were read; collect the next ones with a "
+                f"path {self.options.path!r}: more than {MOST_KNOWN:,} files were read; collect the next ones with a "
                 "new task, from another folder or with a longer name in the path",
                 code="too-many-files",
             )
@@ -553,7 +556,7 @@ class FileSource:
         """For each slice that has rows in the segment, the positions between which they lie, in up to `MOST_SPANS`
         pieces. A packed file is unpacked from its beginning for each piece, so it gets only one piece.
         """
-        finder = SliceFinder(field, slices, self._options.formats)
+        finder = SliceFinder(field, slices, self.options.formats)
         reader = self._open_segment(segment, finder.choose, field, self._column_flags)
         most = MOST_SPANS if segment.unit.plain else 1
         size = max(SCAN_BYTES[0], SCAN_BYTES[1] // max(16, len(slices)))
@@ -590,11 +593,11 @@ class FileSource:
 
     def _find(self, content: str, start: int | None, end: int | None) -> Segment:
         try:
-            unit = unit_of(self._place, self._options.path, self._packing, content.partition("-")[0])
+            unit = unit_of(self._place, self.options.path, self._packing, content.partition("-")[0])
         except Permanent as error:
             if error.code != "source-missing":
                 raise
-            raise Retryable(f"path {self._options.path!r}: the file is gone", code=error.code) from None
+            raise Retryable(f"path {self.options.path!r}: the file is gone", code=error.code) from None
         if unit is None:
             raise self._changed()
         segment = Segment(unit, start, end, content)
@@ -608,7 +611,7 @@ class FileSource:
 
     def _changed(self) -> Permanent:
         return Permanent(
-            f"path {self._options.path!r}: the file is gone, or may have changed since the run was planned; submit the "
+            f"path {self.options.path!r}: the file is gone, or may have changed since the run was planned; submit the "
             "task again",
             code="source-changed",
         )

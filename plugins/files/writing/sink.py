@@ -38,15 +38,17 @@ import msgspec
 
 from collect_node.plugin import (
     Batch,
+    Checkpoint,
     CollectError,
-    Effect,
     Permanent,
     PluginContext,
+    PluginOptions,
     Position,
     PositionMoved,
     Record,
     Retryable,
     RunSummary,
+    Sink,
     SinkContext,
     SinkHistory,
 )
@@ -94,7 +96,7 @@ MOST_OPEN = 64
 """Files that are open at the same time. With more partitions, the oldest is finished and may get a successor."""
 
 
-class FileSinkOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class FileSinkOptions(PluginOptions, kw_only=True):
     path: Annotated[
         str,
         about(
@@ -133,17 +135,14 @@ class Owner(msgspec.Struct, kw_only=True):
     identity: str = ""
 
 
-class FileSink:
+class FileSink(Sink):
     """Everything a file sink needs except the format. Subclasses set `format` and implement `_encode`."""
 
-    effect = Effect.EXACTLY_ONCE
     modes = frozenset({"append", "replace"})
-    Options: type[FileSinkOptions] = FileSinkOptions
+    Options: ClassVar[type[Any]] = FileSinkOptions
     format = ""
 
     def __init__(self) -> None:
-        self.held = 0
-        self.high: Any = None
         self.columns: list[str] = []
         self._parts: dict[str, Part] = {}
         self._finished: list[PartFile] = []
@@ -152,22 +151,22 @@ class FileSink:
         self._busy = threading.Lock()  # a cancelled commit continues in its thread; shutdown waits for it
 
     @staticmethod
-    def paths(options: FileSinkOptions) -> tuple[str, ...]:
+    def list_paths(options: FileSinkOptions) -> tuple[str, ...]:
         return () if is_url(options.path) else (options.path,)
 
     @staticmethod
-    def hosts(options: FileSinkOptions) -> list[str]:
+    def list_hosts(options: FileSinkOptions) -> list[str]:
         return hosts_of(options.path, options.s3)
 
     async def initialize(self, context: PluginContext) -> None:
-        self._options: Any = context.options
+        await super().initialize(context)
         self._where = context.options.path
         folder, self._file = placed(self._where, self.format)
         self._store = await store_of(context, folder)
         self._beside = await store_of(context, above(folder)) if self._file else self._store
         self._partitions = Partitions(context.options.partition) if context.options.partition else None
 
-    async def open(self, context: SinkContext) -> Position:
+    async def open(self, context: SinkContext) -> Checkpoint:
         """Raises Permanent if the folder belongs to another task, or if a newer run has replaced this one."""
         return await asyncio.to_thread(self._open, context)
 
@@ -180,11 +179,11 @@ class FileSink:
         else:
             self._add(encoded)
 
-    async def check(self, batch: Batch) -> None:
+    async def check_batch(self, batch: Batch) -> None:
         if batch.records:
             self._encoded(batch)
 
-    async def commit(self, expected: Position, to: Position) -> None:
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
         """Raises PositionMoved; Permanent if the run is already published or replaced."""
         await asyncio.to_thread(self._locked_commit, expected, to)
 
@@ -210,7 +209,7 @@ class FileSink:
         with disk_errors(self._where):
             return await asyncio.to_thread(self._verify_shards, context, shards, discard=discard)
 
-    async def erase(self, erasure: Erasure) -> int:
+    async def erase_records(self, erasure: Erasure) -> int:
         with disk_errors(self._where):
             return await asyncio.to_thread(self._erase, erasure)
 
@@ -283,7 +282,7 @@ class FileSink:
 
     # ---- one shard
 
-    def _open(self, context: SinkContext) -> Position:
+    def _open(self, context: SinkContext) -> Checkpoint:
         self._context = context
         self._chain = Chain.of(self._store, context.run, context.shard)
         with disk_errors(self._where):
@@ -293,11 +292,10 @@ class FileSink:
             if not self._is_newest(context) and self._replaced(context.generation, context.run):
                 raise self._superseded()
             commits = self._chain.read()
-        self.held = sum(commit.records for commit in commits)
-        self.high = next((commit.high for commit in reversed(commits) if not commit.sealed), None)
+        max_cursor = next((commit.high for commit in reversed(commits) if not commit.sealed), None)
         self.columns = next((commit.columns for commit in reversed(commits) if commit.columns), [])
         self._position = end_of(commits)
-        return self._position
+        return Checkpoint(self._position, sum(commit.records for commit in commits), max_cursor)
 
     def _claim(self, task: str, identity: str = "") -> None:
         owned = msgspec.json.encode(Owner(task=task, identity=identity))
@@ -345,7 +343,7 @@ class FileSink:
             return {}
         return verify_shards(self._store, context.run, shards, discard=discard)
 
-    def _locked_commit(self, expected: Position, to: Position) -> None:
+    def _locked_commit(self, expected: Position, to: Checkpoint) -> None:
         with self._busy:
             if self._closed:
                 raise Permanent("the sink was shut down before the commit began", code="plugin")
@@ -361,13 +359,13 @@ class FileSink:
     def _settle(self) -> None:
         """Move all written records into their parts."""
 
-    def _commit(self, expected: Position, to: Position) -> None:
+    def _commit(self, expected: Position, to: Checkpoint) -> None:
         self._settle()
-        if not (self._parts or self._finished) and same(expected, to):
+        if not (self._parts or self._finished) and same(expected, to.position):
             return
         if not same(expected, self._position):
             raise self._moved()
-        if same(expected, to):
+        if same(expected, to.position):
             raise Permanent(
                 "the plugin is at fault: it sent records without moving the position", code="plugin"
             )
@@ -388,10 +386,9 @@ class FileSink:
             if not won:
                 raise self._moved()
             self._finished = []  # the parts now belong to the chain
-            self._position = to
-            self.held += commit.records
+            self._position = to.position
 
-    def _record(self, to: Position) -> Commit:
+    def _record(self, to: Checkpoint) -> Commit:
         context = self._context
         return Commit(
             task=context.task,
@@ -399,10 +396,10 @@ class FileSink:
             shard=context.shard,
             generation=context.generation,
             from_=self._position,
-            to=to,
+            to=to.position,
             parts=self._finished,
             columns=self.columns,
-            high=self.high,
+            high=to.max_cursor,
             token=context.token,
         )
 

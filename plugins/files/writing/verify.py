@@ -1,4 +1,4 @@
-"""Reports what a folder still has of a task's runs; see `collect_node.plugin.VerifiableSink`.
+"""Reports what a folder still has of a task's runs; see `collect_node.plugin.Sink`.
 
 The manifest lists all published runs and parts, so one read and a listing of the folder are enough for any number of
 runs. The commit records are the source of truth, and are read only where the manifest seems to be wrong.

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from collect_node.plugin.testing import FolderRoots, Target, check_sink
-from plugins.starter.sink import Sink, SinkOptions
+from plugins.starter.sink import SinkOptions, StarterSink
 
 
 def test_sink(tmp_path: Path) -> None:
@@ -21,7 +21,7 @@ def test_sink(tmp_path: Path) -> None:
             roots=FolderRoots(tmp_path),
         )
 
-    asyncio.run(check_sink(Sink, target))
+    asyncio.run(check_sink(StarterSink, target))
 
 
 def stored(file: Path) -> list[dict[str, Any]]:

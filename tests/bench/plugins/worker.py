@@ -3,13 +3,13 @@
 import asyncio
 import secrets
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, ClassVar
 
 import msgspec
 
-from collect_node.plugin import Batch, CollectContext, CollectRequest, PluginContext, Record, ShardPlan
+from collect_node.plugin import Batch, CollectContext, PluginContext, PluginOptions, Record, Source
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey, Report
 from node.execution.job import JobRun
@@ -25,43 +25,32 @@ from plugins.net import NetworkRules
 from plugins.registry import Registry
 
 
-class ReadyOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class ReadyOptions(PluginOptions, kw_only=True):
     """`total`: how many records; 0: all once. `fresh`: they take memory of their own, as those of a real source."""
 
     total: int = 0
     fresh: bool = False
 
 
-class Ready:
+class Ready(Source[ReadyOptions]):
     """A source whose records are in memory already, so that only the sink takes time."""
 
     records: ClassVar[list[Record]] = []
-    sharded = False
-    Options = ReadyOptions
-
-    async def initialize(self, context: PluginContext) -> None:
-        self._options: ReadyOptions = context.options
-
-    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        return [ShardPlan(key="0")]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         position, count = context.resume, len(self.records)
-        total = self._options.total or count
+        total = self.options.total or count
         for start in range(position or 0, total, BATCH):
             end = min(start + BATCH, total)
             some = self.records[start:end]
-            if self._options.fresh:
+            if self.options.fresh:
                 some = [{**self.records[number % count], "id": number} for number in range(start, end)]
                 some = msgspec.json.decode(msgspec.json.encode(some))
             yield Batch("ready", some, position, end, 250 * len(some))
             position = end
 
-    async def shutdown(self) -> None:
-        """Nothing to release."""
 
-
-class SlowOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class SlowOptions(PluginOptions, kw_only=True):
     """`pause`: seconds for each batch."""
 
     pause: float = 0.0
@@ -70,7 +59,7 @@ class SlowOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 class Slow(DiscardSink):
     """A sink that takes its time."""
 
-    Options = SlowOptions  # type: ignore[assignment]
+    Options = SlowOptions
 
     async def initialize(self, context: PluginContext) -> None:
         self._pause = context.options.pause
@@ -103,7 +92,7 @@ class Worker:
     async def check(self, source: dict[str, Any], sink: dict[str, Any]) -> None:
         """Load the source with its driver, and let it look at the first records."""
         collector: Any = await self._plugins(Run(source, sink), "plan").collector()
-        await collector.check()
+        await collector.check_connection()
         await collector.shutdown()
 
     async def run(self, source: dict[str, Any], sink: dict[str, Any], **job: Any) -> int:

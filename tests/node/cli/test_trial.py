@@ -3,14 +3,13 @@
 import json
 from pathlib import Path
 
-import msgspec
 import pytest
 
-from collect_node.plugin import Batch, PluginContext, RecordError
+from collect_node.plugin import Batch, PluginContext, PluginOptions, RecordError, Transform
 from collect_node.plugin.options import Secret
 from node.cli.app import run
 from plugins.registry import Registry
-from plugins.starter.source import Source
+from plugins.starter.source import StarterSource
 
 TASK = """
 name = "towns"
@@ -90,23 +89,21 @@ def test_the_keys_of_a_node_are_closed_to_its_tasks(folder: Path, capsys: pytest
     assert "hidden-4711" not in shown.out + shown.err
 
 
-class Leaky(Source):
+class Leaky(StarterSource):
     """It fails by accident, and tells its password."""
 
-    class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    class Options(PluginOptions, kw_only=True):
         password: Secret
 
     async def initialize(self, context: PluginContext) -> None:
         raise ValueError(f"cannot sign in with {context.options.password}")
 
 
-class Short:
+class Short(Transform):
     """Refuses long names."""
 
-    class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    class Options(PluginOptions, kw_only=True):
         pass
-
-    async def initialize(self, context: PluginContext) -> None: ...
 
     def apply(self, batch: Batch) -> Batch:
         for record in batch.records:

@@ -16,18 +16,22 @@ import msgspec
 
 from collect_node.plugin import (
     Batch,
+    Checkpoint,
     CollectContext,
     CollectRequest,
-    Effect,
     Permanent,
     PluginContext,
+    PluginOptions,
     PositionMoved,
     RecordError,
     Rejected,
     Retryable,
     RunSummary,
     ShardPlan,
+    Sink,
     SinkContext,
+    Source,
+    Transform,
 )
 from collect_node.plugin.options import Secret
 from plugins.http.source import HttpSource
@@ -35,10 +39,10 @@ from plugins.registry import Registry
 from plugins.transforms.fields import FieldsTransform
 
 
-class CountSource:
+class CountSource(Source):
     """Records {"n": 1} to {"n": total}; a position is how many there were."""
 
-    class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    class Options(PluginOptions, kw_only=True):
         total: int = 10
         size: int | None = None
         pause: float = 0.0
@@ -53,13 +57,8 @@ class CountSource:
 
     inline: ClassVar[bool] = True
     options: Options
-    context: PluginContext
     acknowledged: ClassVar[list[Any]] = []
     opened: ClassVar[list[Any]] = []
-
-    async def initialize(self, context: PluginContext) -> None:
-        self.context = context
-        self.options = context.options
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         wanted = int(request.hints.get("shards", 2))
@@ -100,20 +99,17 @@ class CountSource:
     async def acknowledge(self, position: Any) -> None:
         self.acknowledged.append(position)
 
-    async def shutdown(self) -> None:
-        pass
-
 
 class QueueSource(CountSource):
     """A queue of numbers. What was not acknowledged comes again, to another reader."""
 
-    class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    class Options(PluginOptions, kw_only=True):
         size: int = 2
         window: int = 1_000_000
 
-    continues: ClassVar[bool] = True
+    resumes_last_run: ClassVar[bool] = True
     sharded: ClassVar[bool] = False
-    replays: ClassVar[bool] = False
+    replayable: ClassVar[bool] = False
     waiting: ClassVar[list[int]] = []
     options: Any
 
@@ -128,7 +124,7 @@ class QueueSource(CountSource):
             position = end
 
     @property
-    def full(self) -> bool:
+    def needs_commit(self) -> bool:
         return bool(len(self.taken) >= self.options.window)
 
     async def acknowledge(self, position: Any) -> None:
@@ -149,7 +145,7 @@ class HeavySource(CountSource):
 class FaultySource(HeavySource):
     """Misbehaves before its first record. It writes the id of its process to `pid_file` first."""
 
-    class Options(CountSource.Options, kw_only=True, forbid_unknown_fields=True):
+    class Options(CountSource.Options, kw_only=True):
         fault: str = ""
         seconds: float = 0.0
         pid_file: str = "pid"
@@ -233,55 +229,51 @@ class Store:
 STORES: dict[str, Store] = {}
 
 
-class MemorySink:
+class MemorySink(Sink):
     """Compare-and-set in memory, with a hook for faults."""
 
-    class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    class Options(PluginOptions, kw_only=True):
         store: str
         refuse: list[int] = []
         room: int = 1_000_000
 
     inline: ClassVar[bool] = True
-    effect = Effect.EXACTLY_ONCE
 
     async def initialize(self, context: PluginContext) -> None:
-        self.options: MemorySink.Options = context.options
+        await super().initialize(context)
         self.store = STORES.setdefault(self.options.store, Store())
         self.pending: list[Any] = []
-        self.held: int | None = None
-        self.high: Any = None
 
     @property
-    def full(self) -> bool:
-        return len(self.pending) >= self.options.room
+    def needs_commit(self) -> bool:
+        return bool(len(self.pending) >= self.options.room)
 
-    async def open(self, context: SinkContext) -> Any:
+    async def open(self, context: SinkContext) -> Checkpoint:
         self.key = (context.run, context.shard)
-        self.held = len(self.store.records.get(self.key, []))
-        self.high = self.store.highs.get(self.key)
-        return self.store.positions.get(self.key)
+        records = len(self.store.records.get(self.key, []))
+        return Checkpoint(self.store.positions.get(self.key), records, self.store.highs.get(self.key))
 
     async def write(self, batch: Batch) -> None:
         self.store.before("write", batch)
-        await self.check(batch)
+        await self.check_batch(batch)
         self.pending += [record["n"] for record in batch.records]
 
-    async def check(self, batch: Batch) -> None:
+    async def check_batch(self, batch: Batch) -> None:
         for record in batch.records:
             if record["n"] in self.options.refuse:
                 raise RecordError(record, f"{record['n']} is refused", code="refused")
 
-    async def commit(self, expected: Any, to: Any) -> None:
-        self.store.before("commit", to)
+    async def commit(self, expected: Any, to: Checkpoint) -> None:
+        self.store.before("commit", to.position)
         if self.store.positions.get(self.key) != expected:
             self.pending = []
             raise PositionMoved(self.store.positions.get(self.key))
-        self.store.positions[self.key] = to
-        self.store.highs[self.key] = self.high
+        self.store.positions[self.key] = to.position
+        self.store.highs[self.key] = to.max_cursor
         self.store.records.setdefault(self.key, []).extend(self.pending)
-        self.store.commits.append((expected, to))
+        self.store.commits.append((expected, to.position))
         self.pending = []
-        self.store.before("committed", to)
+        self.store.before("committed", to.position)
 
     async def publish(self, run: RunSummary) -> None:
         self.store.published.append(run)
@@ -293,7 +285,7 @@ class MemorySink:
 class FileSink(MemorySink):
     """One file with position and records, replaced under a lock: shared by processes."""
 
-    class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    class Options(PluginOptions, kw_only=True):
         path: str
 
     inline: ClassVar[bool] = False
@@ -304,17 +296,16 @@ class FileSink(MemorySink):
         self.count = context.metrics.count
         self.pending = []
 
-    async def open(self, context: SinkContext) -> Any:
+    async def open(self, context: SinkContext) -> Checkpoint:
         if context.shard == "plan":
             self.path = self.path.with_suffix(".plan")
         position, records = self._load()
-        self.held = len(records)
-        return position
+        return Checkpoint(position, len(records))
 
     async def write(self, batch: Batch) -> None:
         self.pending += [record["n"] for record in batch.records]
 
-    async def commit(self, expected: Any, to: Any) -> None:
+    async def commit(self, expected: Any, to: Checkpoint) -> None:
         with self.path.with_suffix(".lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             position, records = self._load()
@@ -322,7 +313,7 @@ class FileSink(MemorySink):
                 self.pending = []
                 raise PositionMoved(position)
             new = self.path.with_suffix(f".{os.getpid()}")
-            new.write_text(json.dumps([to, records + self.pending]))
+            new.write_text(json.dumps([to.position, records + self.pending]))
             new.rename(self.path)
         self.count("records", len(self.pending))
         self.pending = []
@@ -337,17 +328,14 @@ class FileSink(MemorySink):
         return position, records
 
 
-class Picky:
+class Picky(Transform):
     """Drops multiples of `drop`, refuses those in `refuse`, adds "seen"."""
 
-    class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    class Options(PluginOptions, kw_only=True):
         drop: int = 0
         refuse: list[int] = []
 
     inline: ClassVar[bool] = True
-
-    async def initialize(self, context: PluginContext) -> None:
-        self.options: Picky.Options = context.options
 
     def apply(self, batch: Batch) -> Batch:
         for record in batch.records:

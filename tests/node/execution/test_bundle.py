@@ -8,7 +8,8 @@ from typing import Any, ClassVar
 import msgspec
 import pytest
 
-from collect_node.plugin import Batch, CollectContext, Retryable, RunSummary, SinkContext
+from collect_node import plugin
+from collect_node.plugin import Batch, Checkpoint, CollectContext, Retryable, RunSummary, SinkContext
 from node.core.protocol.jobs import Bundle, BundleReport, Job, JobKey, Report
 from node.execution import loop
 from node.execution.roots import FolderRoots
@@ -24,7 +25,7 @@ TOKEN = (7, "node", 1)
 
 
 class Source(CountSource):
-    acknowledge: Any = None
+    acknowledge = plugin.Source.acknowledge
 
     def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         self.context.log("reading", of=context.request.task)
@@ -48,7 +49,7 @@ class TaskSink(MemorySink):
         else:
             await (asyncio.sleep(0) if what == "waits" else what.wait())
 
-    async def open(self, context: SinkContext) -> Any:
+    async def open(self, context: SinkContext) -> Checkpoint:
         assert context.token == TOKEN
         self.key = (context.task, context.shard)
         await self._at("open", context.task)
@@ -58,7 +59,7 @@ class TaskSink(MemorySink):
         await self._at("write", self.key[0])
         await super().write(batch)
 
-    async def commit(self, expected: Any, to: Any) -> None:
+    async def commit(self, expected: Any, to: Checkpoint) -> None:
         await self._at("commit", self.key[0])
         await super().commit(expected, to)
 

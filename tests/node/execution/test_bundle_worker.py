@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import Batch, RecordError, SinkContext
+from collect_node import plugin
+from collect_node.plugin import Batch, Checkpoint, RecordError, SinkContext
 from node.core.protocol.jobs import Bundle, BundleReport, JobKey, Report
 from node.execution import loop, worker_pool
 from node.execution.plugins import Cadence
@@ -27,13 +28,13 @@ PATIENCE = 120.0
 
 
 class Source(CountSource):
-    acknowledge: Any = None
+    acknowledge = plugin.Source.acknowledge
 
 
 class Sink(FileSink):
     """A file for each task. While TASK.hold exists, the task blocks its process after its commit."""
 
-    async def open(self, context: SinkContext) -> Any:
+    async def open(self, context: SinkContext) -> Checkpoint:
         self.path = self.path.with_name(context.task)
         self.path.with_suffix(".pid").write_text(str(os.getpid()))
         return await super().open(context)
@@ -43,7 +44,7 @@ class Sink(FileSink):
             raise RecordError(batch.records[-1], "4 is refused")
         await super().write(batch)
 
-    async def commit(self, expected: Any, to: Any) -> None:
+    async def commit(self, expected: Any, to: Checkpoint) -> None:
         await super().commit(expected, to)
         while self.path.with_suffix(".hold").exists():
             time.sleep(0.01)  # noqa: ASYNC251 -- a member that waits would leave its bundle

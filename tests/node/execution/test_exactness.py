@@ -16,7 +16,7 @@ from typing import Any, ClassVar, cast
 import msgspec
 import pytest
 
-from collect_node.plugin import Batch, ShardPlan
+from collect_node.plugin import Batch, Checkpoint, ShardPlan
 from collect_node.schema.spec import Limits, TaskSpec
 from node.core.protocol.jobs import Job, JobKey, Report
 from node.execution.job import JobRun
@@ -51,7 +51,7 @@ class FragileSink(JsonlSink):
         await super().write(batch)
         self._die("after write")
 
-    async def commit(self, expected: Any, to: Any) -> None:
+    async def commit(self, expected: Any, to: Checkpoint) -> None:
         self._die("before commit")
         await super().commit(expected, to)
         self._die("after commit")

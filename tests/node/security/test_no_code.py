@@ -19,7 +19,7 @@ from tests.node.fake_plugins import facts, registry
 from tests.node.host import host_of, serve, url_of
 
 NAMES = [
-    "os:system", "plugins.files.formats.csv:CsvSource", "collect_node.collectors", "file.__class__", "../file",
+    "os:system", "plugins.files.formats.csv:CsvSource", "collect_node.sources", "file.__class__", "../file",
     "/usr/bin/env", "__import__('os')", "file\x00", "{0.__class__}", "file[extra]", "builtins", "",
 ]  # fmt: skip
 TEMPLATES = [

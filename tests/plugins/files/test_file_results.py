@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import Permanent, RecordError, Retryable, RunSummary, SinkContext
+from collect_node.plugin import Checkpoint, Permanent, RecordError, Retryable, RunSummary, SinkContext
 from collect_node.plugin.options import OptionErrors, decode
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
@@ -33,7 +33,7 @@ async def store(base: Path, kind: Any, run: str, rows: list[dict[str, Any]], **o
         sink = await made(base, kind, **options)
         await sink.open(SinkContext(task="t", run=run, shard=shard))
         await sink.write(batch(some, None, len(rows) + 1))
-        await sink.commit(None, len(rows) + 1)
+        await sink.commit(None, Checkpoint(len(rows) + 1))
         await sink.shutdown()
 
 

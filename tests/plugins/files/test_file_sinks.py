@@ -11,6 +11,7 @@ import pytest
 
 from collect_node.plugin import (
     Batch,
+    Checkpoint,
     Permanent,
     PositionMoved,
     RecordError,
@@ -50,7 +51,7 @@ async def run_of(
 ) -> None:
     sink = await opened(base, run, mode="replace" if replaces else "append", **context)
     await sink.write(batch(rows, None, len(rows)))
-    await sink.commit(None, len(rows))
+    await sink.commit(None, Checkpoint(len(rows)))
     await sink.shutdown()
     await publish(base, run, replaces=replaces, generation=context.get("generation", 0))
 
@@ -87,10 +88,10 @@ async def attempt(base: Path, *, replaces: bool) -> None:
     """What the executor and then the steward do, from wherever the sink stands."""
     sink = await made(base)
     context = SinkContext(task="t", run=R2, shard="0", mode="replace" if replaces else "append")
-    position = await sink.open(context)
+    position = (await sink.open(context)).position
     for start in range(position or 0, 30, 10):
         await sink.write(batch(ROWS[start : start + 10], start or None, start + 10))
-        await sink.commit(start or None, start + 10)
+        await sink.commit(start or None, Checkpoint(start + 10))
     await publish(base, R2, replaces=replaces)
 
 
@@ -149,7 +150,7 @@ async def test_a_replacing_run_is_invisible_until_it_is_complete(tmp_path: Path)
     await run_of(tmp_path, R1, [{"id": 0}])
     sink = await opened(tmp_path, R2, mode="replace")
     await sink.write(batch(ROWS, None, 30))
-    await sink.commit(None, 30)
+    await sink.commit(None, Checkpoint(30))
     assert jsonl_stored(tmp_path / "out") == [{"id": 0}]
     await publish(tmp_path, R2, replaces=True, complete=False)
     assert jsonl_stored(tmp_path / "out") == [{"id": 0}]
@@ -164,7 +165,7 @@ async def test_a_new_generation_replaces_when_complete(tmp_path: Path) -> None:
     await run_of(tmp_path, R1, [{"id": 0}])
     sink = await opened(tmp_path, R2, generation=1)
     await sink.write(batch(ROWS, None, 30))
-    await sink.commit(None, 30)
+    await sink.commit(None, Checkpoint(30))
     assert jsonl_stored(tmp_path / "out") == [{"id": 0}]
     await publish(tmp_path, R2, generation=1)
     assert jsonl_stored(tmp_path / "out") == ROWS
@@ -176,13 +177,13 @@ async def test_a_zombie_cannot_add_to_a_published_run(tmp_path: Path) -> None:
     await zombie.write(batch(ROWS[:10], None, 10))
     await run_of(tmp_path, R1, ROWS)
     with pytest.raises(PositionMoved) as moved:
-        await zombie.commit(None, 10)
+        await zombie.commit(None, Checkpoint(10))
     assert moved.value.position == 30
     late = await opened(tmp_path)
     await late.write(batch(ROWS[:3], 30, 33))
     await publish(tmp_path, R1)
     with pytest.raises(Permanent, match="is published") as sealed:
-        await late.commit(30, 33)
+        await late.commit(30, Checkpoint(33))
     assert sealed.value.code == "published"
     assert jsonl_stored(tmp_path / "out") == ROWS
 
@@ -192,7 +193,7 @@ async def test_a_zombie_of_a_replaced_run_is_refused(tmp_path: Path) -> None:
     await zombie.write(batch(ROWS, None, 30))
     await run_of(tmp_path, R2, ROWS[:5], replaces=True)
     with pytest.raises(Permanent, match="replaced by a newer one"):
-        await zombie.commit(None, 30)
+        await zombie.commit(None, Checkpoint(30))
     with pytest.raises(Permanent, match="replaced by a newer one"):
         await opened(tmp_path, R1)
     await publish(tmp_path, R2, replaces=True)
@@ -204,7 +205,7 @@ async def test_parts_of_a_running_run_are_not_swept(tmp_path: Path) -> None:
     sink = await opened(tmp_path, R2)
     await sink.write(batch(ROWS, None, 30))
     await run_of(tmp_path, R1, [{"id": 0}])
-    await sink.commit(None, 30)
+    await sink.commit(None, Checkpoint(30))
     await publish(tmp_path, R2)
     assert jsonl_stored(tmp_path / "out") == [{"id": 0}, *ROWS]
 
@@ -214,18 +215,18 @@ async def test_a_cancelled_commit_is_whole_or_not_at_all(tmp_path: Path) -> None
         base = tmp_path / str(turns)
         sink = await opened(base)
         await sink.write(batch(ROWS, None, 30))
-        commit = asyncio.create_task(sink.commit(None, 30))
+        commit = asyncio.create_task(sink.commit(None, Checkpoint(30)))
         for _ in range(turns):
             await asyncio.sleep(0)
         commit.cancel()
         await asyncio.gather(commit, return_exceptions=True)
         await sink.shutdown()
         again = await made(base)
-        position = await again.open(SinkContext(task="t", run=R1, shard="0"))
+        position = (await again.open(SinkContext(task="t", run=R1, shard="0"))).position
         assert position in (None, 30)
         if position is None:
             await again.write(batch(ROWS, None, 30))
-            await again.commit(None, 30)
+            await again.commit(None, Checkpoint(30))
         await publish(base, R1)
         assert jsonl_stored(base / "out") == ROWS
 
@@ -237,7 +238,7 @@ async def test_a_record_that_is_no_json_is_refused_before_anything_is_kept(tmp_p
         await sink.write(batch([{"id": 1}, bad], None, 2))
     assert caught.value.record is bad
     await sink.write(batch([{"id": 1}], None, 2))
-    await sink.commit(None, 2)
+    await sink.commit(None, Checkpoint(2))
     await publish(tmp_path, R1)
     assert jsonl_stored(tmp_path / "out") == [{"id": 1}]
 
@@ -252,7 +253,7 @@ async def test_a_full_disk_may_be_emptied(tmp_path: Path, monkeypatch: pytest.Mo
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", full)
         with pytest.raises(Retryable) as caught:
-            await sink.commit(None, 30)
+            await sink.commit(None, Checkpoint(30))
     assert caught.value.code == "disk-full"
     await sink.shutdown()
     await run_of(tmp_path, R1, ROWS)
@@ -280,10 +281,9 @@ async def test_any_position_is_a_name(tmp_path: Path, position: Any) -> None:
         return
     sink = await opened(tmp_path)
     await sink.write(batch(ROWS, None, position))
-    await sink.commit(None, position)
+    await sink.commit(None, Checkpoint(position))
     again = await made(tmp_path)
-    assert await again.open(SinkContext(task="t", run=R1, shard="0")) == position
-    assert again.held == 30
+    assert await again.open(SinkContext(task="t", run=R1, shard="0")) == Checkpoint(position, 30)
 
 
 def test_names_differ() -> None:
@@ -297,12 +297,14 @@ def _race(base: str, seed: int, go: Any) -> None:
         chance = random.Random(seed)
         while True:
             sink = await made(Path(base))
-            position = await sink.open(SinkContext(task="t", run=R1, shard="0", token=(1, f"n{seed}", 1)))
+            position = (
+                await sink.open(SinkContext(task="t", run=R1, shard="0", token=(1, f"n{seed}", 1)))
+            ).position
             try:
                 while (position or 0) < 30:
                     end = min((position or 0) + chance.randint(1, 4), 30)
                     await sink.write(batch(ROWS[position or 0 : end], position, end))
-                    await sink.commit(position, end)
+                    await sink.commit(position, Checkpoint(end))
                     position = end
             except PositionMoved:
                 continue
@@ -336,14 +338,14 @@ async def test_csv_columns_stay_what_they_were(tmp_path: Path) -> None:
 
     sink = await again()
     await sink.write(batch([{"a": 1, "b": None}, {"c": [1, {"x": True}], "a": "q,\n"}], None, 2))
-    await sink.commit(None, 2)
+    await sink.commit(None, Checkpoint(2))
     sink = await again()
     with pytest.raises(
         RecordError, match="without a column: d; list all columns in the sink's option columns"
     ):
         await sink.write(batch([{"a": 3, "d": 1}], 2, 3))
     await sink.write(batch([{"c": True, "a": 3}], 2, 3))
-    await sink.commit(2, 3)
+    await sink.commit(2, Checkpoint(3))
     await publish(tmp_path, R1)
     assert csv_stored(tmp_path / "out") == [
         {"a": "1", "b": "", "c": ""},
@@ -359,7 +361,7 @@ async def test_csv_is_read_as_it_was_whatever_is_in_it(tmp_path: Path) -> None:
     sink = await made(tmp_path, CsvSink)
     await sink.open(SinkContext(task="t", run=R1, shard="0"))
     await sink.write(batch(rows, None, 9))
-    await sink.commit(None, 9)
+    await sink.commit(None, Checkpoint(9))
     await sink.publish(RunSummary(task="t", run=R1, shards=("0",)))
     assert csv_stored(tmp_path / "out") == rows
 
@@ -368,7 +370,7 @@ async def test_csv_columns_may_be_given(tmp_path: Path) -> None:
     sink = await made(tmp_path, CsvSink, columns=["b", "a"], null="NA", delimiter=";")
     await sink.open(SinkContext(task="t", run=R1, shard="0"))
     await sink.write(batch([{"a": 1.5}], None, 1))
-    await sink.commit(None, 1)
+    await sink.commit(None, Checkpoint(1))
     await publish(tmp_path, R1)
     (part,) = (tmp_path / "out").glob("*.csv")
     assert part.read_bytes() == b"b;a\nNA;1.5\n"
@@ -377,15 +379,15 @@ async def test_csv_columns_may_be_given(tmp_path: Path) -> None:
 async def test_a_run_may_be_published_in_parts(tmp_path: Path) -> None:
     done = await opened(tmp_path, shard="a")
     await done.write(batch(ROWS[:4], None, 4))
-    await done.commit(None, 4)
+    await done.commit(None, Checkpoint(4))
     half = await opened(tmp_path, shard="b")
     await half.write(batch(ROWS[4:6], None, 6))
-    await half.commit(None, 6)
+    await half.commit(None, Checkpoint(6))
     await half.write(batch(ROWS[6:], 6, 30))
     await publish(tmp_path, R1, shards=("a",), complete=False)
     assert jsonl_stored(tmp_path / "out") == ROWS[:4]
     assert manifest_of(tmp_path / "out")["complete"] is False
-    await half.commit(6, 30)
+    await half.commit(6, Checkpoint(30))
     await publish(tmp_path, R1, shards=("a", "b"))
     assert jsonl_stored(tmp_path / "out") == ROWS
     assert manifest_of(tmp_path / "out")["complete"] is True
@@ -394,7 +396,7 @@ async def test_a_run_may_be_published_in_parts(tmp_path: Path) -> None:
 async def test_nothing_is_visible_before_it_is_published(tmp_path: Path) -> None:
     sink = await opened(tmp_path)
     await sink.write(batch(ROWS, None, 30))
-    await sink.commit(None, 30)
+    await sink.commit(None, Checkpoint(30))
     assert not list((tmp_path / "out").glob("*.jsonl"))
     await publish(tmp_path, R1)
     assert jsonl_stored(tmp_path / "out") == ROWS
@@ -404,10 +406,9 @@ async def test_what_an_older_program_committed_last_has_no_highest_value(tmp_pat
     """That of the commit before is none of its rows: the host reads them again to know theirs."""
     sink = await opened(tmp_path)
     for end, high in ((1, 5), (2, None)):
-        sink.high = high
         await sink.write(batch([{"n": end}], sink._position, end))
-        await sink.commit(sink._position, end)
-        again = await opened(tmp_path)
-        assert (again.held, again.high) == (end, high)
+        await sink.commit(sink._position, Checkpoint(end, max_cursor=high))
+        again = await made(tmp_path)
+        assert await again.open(SinkContext(task="t", run=R1, shard="0")) == Checkpoint(end, end, high)
         await again.shutdown()
     await sink.shutdown()

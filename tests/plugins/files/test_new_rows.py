@@ -32,17 +32,17 @@ class Task:
         """The ids of the records."""
         cursor = self._high.value(text=False)
         since = Since(field, start if cursor is None else cursor, cursor is None) if field else None
-        return await self._collect(full(mode="incremental", since=since, notes=self._notes, **request))
+        return await self._collect(full(mode="incremental", since=since, source_state=self._notes, **request))
 
     async def again(self, wanted: Range, missing: bool = False) -> list[str]:
         gaps = [(wanted.from_, wanted.to)] if missing else []
-        return await self._collect(full(mode="range", range=wanted, ranges=gaps, notes=self._notes))
+        return await self._collect(full(mode="range", range=wanted, ranges=gaps, source_state=self._notes))
 
     async def _collect(self, request: CollectRequest) -> list[str]:
         collector = self._kind()
         await collector.initialize(self._context)
         plans = await collector.plan(request)
-        self._notes = {**self._notes, **collector.notes}
+        self._notes = {**self._notes, **collector.source_state}
         self.dropped, found = [], []
         for plan in plans:
             async for batch in collector.collect(CollectContext(request=request, shard=plan)):
@@ -50,7 +50,7 @@ class Task:
                 self.dropped += batch.dropped
                 if request.since is not None:
                     values = (record[request.since.field] for record in batch.records)
-                    self._high = self._high.over(values if batch.high is None else [batch.high])
+                    self._high = self._high.over(values if batch.max_cursor is None else [batch.max_cursor])
         return found
 
 
@@ -192,7 +192,9 @@ async def test_a_part_that_is_missing_is_collected_once(tmp_path: Path) -> None:
     write(tmp_path / "a.csv", "id,at\n1,5\n2,15\n")
     assert await task.again(Range(field="at", from_=0, to=10)) == ["1"]
     write(tmp_path / "b.csv", "id,at\n3,6\n4,16\n")
-    wanted = full(mode="range", range=Range(field="at", from_=0, to=20), ranges=[(10, 20)], notes=task._notes)
+    wanted = full(
+        mode="range", range=Range(field="at", from_=0, to=20), ranges=[(10, 20)], source_state=task._notes
+    )
     assert sorted(await task._collect(wanted)) == ["2", "3", "4"]
 
 

@@ -9,7 +9,15 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import Batch, CollectContext, Permanent, RecordError, RunSummary, SinkContext
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    CollectContext,
+    Permanent,
+    RecordError,
+    RunSummary,
+    SinkContext,
+)
 from collect_node.plugin.testing import FolderRoots, plugin_context
 from plugins.files.formats.parquet import ParquetSink, ParquetSource
 from plugins.files.writing import parts
@@ -95,7 +103,7 @@ async def test_the_source_says_what_texts_and_nulls_are(tmp_path: Path) -> None:
     await sink.write(Batch("", rows, None, 1, fields=said))
     late = [{**rows[0], "at": "2024-01-31 10:00"}]
     await sink.write(Batch("", late, 1, 2, fields=said))
-    await sink.commit(None, 2)
+    await sink.commit(None, Checkpoint(2))
     await sink.publish(RunSummary(task="t", run=R1, shards=("0",), records=2))
     await sink.shutdown()
     types = [str(field.type) for field in pq.read_schema(tmp_path / "x.parquet")]
@@ -116,7 +124,7 @@ async def test_a_field_that_comes_late_gets_a_column(tmp_path: Path) -> None:
     await sink.open(SinkContext(task="t", run=R1, shard="0"))
     for number, row in enumerate(rows):
         await sink.write(batch([row], number, number + 1))
-    await sink.commit(None, len(rows))
+    await sink.commit(None, Checkpoint(len(rows)))
     await sink.publish(RunSummary(task="t", run=R1, shards=("0",), records=len(rows)))
     await sink.shutdown()
     nothing = {"a": None, "b": None, "c": None}

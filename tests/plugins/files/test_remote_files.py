@@ -254,9 +254,9 @@ async def test_only_a_file_that_has_changed_is_read_again(site: Api, headers: di
         collector = CsvSource()
         options = CsvSource.Options(path=site.url("/rows.csv"))
         await collector.initialize(plugin_context(options, http=site.pool.session))
-        plans = await collector.plan(full(mode="incremental", notes=notes))
+        plans = await collector.plan(full(mode="incremental", source_state=notes))
         await collector.shutdown()
-        notes |= collector.notes
+        notes |= collector.source_state
         return len(plans)
 
     notes: dict[str, Any] = {}

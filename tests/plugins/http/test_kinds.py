@@ -490,17 +490,17 @@ async def test_the_source_is_checked_and_described_with_its_first_page(api: Api)
     rows = [{"id": 1, "at": None, "ok": True}, {"id": 2, "at": "2024", "tags": [], "in": {}}]
     api.handler = always(lambda: web.json_response(rows))
     collector = await api.collector(params={"page": "{page}", "since": "{since:%Y-%m-%d}"})
-    await collector.check()
+    await collector.check_connection()
     (stream,) = await collector.discover()
     assert (stream.name, stream.key) == ("items", ("id",))
     assert stream.fields == {"id": "number", "ok": "boolean", "at": "text", "tags": "list", "in": "object"}
     assert [request.query["since"] for request in api.asked] == ["2023-11-13"] * 2
     api.handler = always(lambda: web.Response(status=401, text="who are you?"))
     with pytest.raises(Permanent, match="who are you"):
-        await collector.check()
+        await collector.check_connection()
     asked = len(api.asked)
     order = await api.collector(url="{parent.url}", parent={"url": api.url(), "method": "POST"})
-    await order.check()
+    await order.check_connection()
     assert len(api.asked) == asked
 
 
@@ -571,11 +571,11 @@ async def test_dates_become_a_cursor_that_sorts(api: Api) -> None:
     days = ["30.12.2023", "31.12.2023", "01.02.2024"]
     api.handler = always(lambda: web.json_response([{"at": day} for day in days]))
     (batch,) = await api.batches(request={"mode": "incremental", "since": Since("at")})
-    assert (batch.high, len(batch.records)) == ("2024-02-01T00:00:00Z", 3)
+    assert (batch.max_cursor, len(batch.records)) == ("2024-02-01T00:00:00Z", 3)
     days.append("02.02.2024")
-    (batch,) = await api.batches(request={"mode": "incremental", "since": Since("at", batch.high)})
+    (batch,) = await api.batches(request={"mode": "incremental", "since": Since("at", batch.max_cursor)})
     assert [record["at"] for record in batch.records] == ["02.02.2024"]
-    assert batch.high == "2024-02-02T00:00:00Z"
+    assert batch.max_cursor == "2024-02-02T00:00:00Z"
 
 
 async def test_dates_that_may_be_american_are_refused_until_the_task_says_so(api: Api) -> None:

@@ -41,7 +41,7 @@ class Receiver:
         made = resolve(WebhookOptions, {"url": self.api.url(), **options}, {"S": "whsec_Y2FuYXJ5"}.get)
         sink = WebhookSink()
         await sink.initialize(plugin_context(made, http=self.api.pool.session))
-        assert await sink.open(SinkContext(task="t", run="r", shard="0", resume=resume)) == resume
+        assert (await sink.open(SinkContext(task="t", run="r", shard="0", resume=resume))).position == resume
         return sink
 
 

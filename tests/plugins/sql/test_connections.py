@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import Batch, Retryable, RunSummary, SinkContext
+from collect_node.plugin import Batch, Checkpoint, Retryable, RunSummary, SinkContext
 from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import plugin_context
 from plugins.sql.sink import SqlSink
@@ -72,14 +72,14 @@ async def open_sink(url: str, table: str) -> AsyncIterator[tuple[SqlSink, Any]]:
     sink = SqlSink()
     await sink.initialize(plugin_context(SqlSink.Options(url=url, table=table, tls="off")))
     try:
-        yield sink, await sink.open(SinkContext(task="t", run="r", shard="0"))
+        yield sink, (await sink.open(SinkContext(task="t", run="r", shard="0"))).position
     finally:
         await sink.shutdown()
 
 
 async def store(sink: SqlSink, number: int) -> None:
     await sink.write(Batch("", [{"id": number}], number - 1 or None, number))
-    await sink.commit(number - 1 or None, number)
+    await sink.commit(number - 1 or None, Checkpoint(number))
 
 
 @pytest.mark.parametrize("server", ["postgresql", "pgbouncer", "mysql8", "mariadb"])

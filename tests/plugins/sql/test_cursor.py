@@ -36,7 +36,7 @@ class Task:
     async def collect(self, *between: str) -> list[int]:
         """The ids that the next run collects. `between`: statements after its plan."""
         since = Since("at", self.cursor, inclusive=self.keyed or self.cursor is None, keyed=self.keyed)
-        request = full(mode="incremental", since=since, notes=self.notes)
+        request = full(mode="incremental", since=since, source_state=self.notes)
         collector = SqlSource()
         context = plugin_context(self.options, roots=FolderRoots(self._folder))
         await collector.initialize(replace(context, alert=self._alert))
@@ -50,9 +50,9 @@ class Task:
         high = ordering.High()
         for batch in batches:
             values: Iterable[Any] = (record["at"] for record in batch.records)
-            high = high.over(values if batch.high is None else [batch.high])
+            high = high.over(values if batch.max_cursor is None else [batch.max_cursor])
         self.cursor = ordering.cursor_after(self.cursor, [high.value(text=False)])
-        self.notes |= collector.notes
+        self.notes |= collector.source_state
         return sorted(record["id"] for batch in batches for record in batch.records)
 
 

@@ -4,7 +4,16 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import Batch, Permanent, Record, RecordError, RecordsRefused, RunSummary, SinkContext
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    Permanent,
+    Record,
+    RecordError,
+    RecordsRefused,
+    RunSummary,
+    SinkContext,
+)
 from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import plugin_context
 from plugins.sql.sink import SqlSink
@@ -27,10 +36,12 @@ async def put(
     sink = SqlSink()
     await sink.initialize(plugin_context(chosen))
     try:
-        position = await sink.open(SinkContext(**{"task": "t", "run": run, "shard": "0", **context}))
+        position = (
+            await sink.open(SinkContext(**{"task": "t", "run": run, "shard": "0", **context}))
+        ).position
         for end, records in enumerate(batches, (position or 0) + 1):
             await sink.write(Batch("s", records, position, end, fields=fields or {}))
-            await sink.commit(position, end)
+            await sink.commit(position, Checkpoint(end))
             position = end
         await sink.publish(
             RunSummary(task="t", run=run, shards=("0",), records=len(batches[0]), replaces=True)
@@ -155,7 +166,7 @@ async def test_several_tables_of_one_source(base: Base) -> None:
         await sink.write(Batch("", [{"id": 1}], None, 1))
     for end, stream in enumerate(("a", "b", "a"), 1):
         await sink.write(Batch(stream, [{"id": end}], None, end))
-    await sink.commit(None, 3)
+    await sink.commit(None, Checkpoint(3))
     await sink.publish(RunSummary(task="t", run=R1, shards=("0",), records=3, replaces=True))
     await sink.shutdown()
     assert [row["id"] for row in base.table("copy_a")] == [1, 3]

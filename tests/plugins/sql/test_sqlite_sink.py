@@ -8,6 +8,7 @@ import pytest
 
 from collect_node.plugin import (
     Batch,
+    Checkpoint,
     Permanent,
     PositionMoved,
     RecordError,
@@ -40,7 +41,7 @@ async def opened(base: Path, run: str = R1, table: str = "rows", **context: Any)
 
 async def put(sink: SqlSink, rows: list[dict[str, Any]], expected: Any = None) -> None:
     await sink.write(Batch(stream="", records=rows, start=expected, end="end"))
-    await sink.commit(expected, "end")
+    await sink.commit(expected, Checkpoint("end"))
     await sink.shutdown()
 
 
@@ -99,7 +100,7 @@ async def test_an_older_run_cannot_commit_once_a_newer_has_opened(tmp_path: Path
     await zombie.write(Batch(stream="", records=ROWS, start=None, end=1))
     await put(await opened(tmp_path, R2), ROWS[:3])
     with pytest.raises(Permanent) as caught:
-        await zombie.commit(None, 1)
+        await zombie.commit(None, Checkpoint(1))
     assert caught.value.code == "superseded"
     with pytest.raises(Permanent):
         await opened(tmp_path, R1)
@@ -145,15 +146,15 @@ async def test_data_and_position_are_one_transaction(tmp_path: Path) -> None:
     sink = await opened(tmp_path, **upsert)
     await sink.write(Batch(stream="", records=[{"id": 1}, {"id": 7}], start=None, end=2))
     with pytest.raises(RecordsRefused, match="CHECK constraint failed"):
-        await sink.commit(None, 2)
+        await sink.commit(None, Checkpoint(2))
     await sink.shutdown()
     again = await opened(tmp_path, **upsert)
     await put(again, [{"id": 1}])
     late = await made(tmp_path)
-    assert await late.open(SinkContext(task="t", run=R1, shard="0", mode="upsert", key=("id",))) == "end"
-    assert late.held == 1
+    checkpoint = await late.open(SinkContext(task="t", run=R1, shard="0", mode="upsert", key=("id",)))
+    assert checkpoint == Checkpoint("end", 1)
     with pytest.raises(PositionMoved):
-        await late.commit(None, "other")
+        await late.commit(None, Checkpoint("other"))
     await late.shutdown()
     assert stored(tmp_path) == [{"id": 1}]
 
@@ -191,7 +192,7 @@ async def test_an_empty_replacing_run_empties_the_table(tmp_path: Path) -> None:
     await put(await opened(tmp_path), ROWS)
     await publish(tmp_path, R1)
     sink = await opened(tmp_path, R2, mode="replace")
-    await sink.commit(None, "end")
+    await sink.commit(None, Checkpoint("end"))
     await sink.shutdown()
     await publish(tmp_path, R2, replaces=True)
     assert stored(tmp_path) == []
@@ -242,12 +243,12 @@ async def test_a_run_may_be_published_in_parts(tmp_path: Path) -> None:
     await put(await opened(tmp_path, shard="a"), ROWS[:4])
     half = await opened(tmp_path, shard="b")
     await half.write(Batch(stream="", records=ROWS[4:6], start=None, end=6))
-    await half.commit(None, 6)
+    await half.commit(None, Checkpoint(6))
     await half.shutdown()
     await publish(tmp_path, R1, shards=("a",), complete=False, replaces=True)
     assert stored(tmp_path) == ROWS[:4]
     again = await made(tmp_path)
-    assert await again.open(SinkContext(task="t", run=R1, shard="b")) == 6
+    assert (await again.open(SinkContext(task="t", run=R1, shard="b"))).position == 6
     await put(again, ROWS[6:], 6)
     for _ in range(2):
         await publish(tmp_path, R1, shards=("a", "b"), replaces=True)

@@ -19,7 +19,7 @@ KNOWN = {"towns": ["id", "town"]}
 def made(known: dict[str, list[str]], **options: Any) -> SchemaTransform:
     transform = SchemaTransform()
     context = plugin_context(decode(SchemaOptions, options))
-    asyncio.run(transform.initialize(msgspec.structs.replace(context, known=known)))
+    asyncio.run(transform.initialize(msgspec.structs.replace(context, known_fields=known)))
     return transform
 
 
@@ -32,15 +32,15 @@ def test_the_first_run_decides_what_is_known(policy: str) -> None:
     transform = made({"others": ["id"]}, new_fields=policy)
     assert transform.apply(batch(OLD)).records == [OLD]
     assert transform.apply(batch(NEW)).records == [NEW]
-    assert transform.found == {"towns": ["id", "town", "size"]}
+    assert transform.new_fields == {"towns": ["id", "town", "size"]}
 
 
 @pytest.mark.parametrize("source", [{}, {"fields": ["id", "town"]}])
 def test_new_fields_pass_and_are_reported(source: dict[str, Any]) -> None:
     transform = made({} if source else KNOWN, new_fields="evolve", **source)
-    before = transform.found
+    before = transform.new_fields
     assert transform.apply(batch(OLD, NEW)).records == [OLD, NEW]
-    assert (before, transform.found) == ({}, {"towns": ["size"]})
+    assert (before, transform.new_fields) == ({}, {"towns": ["size"]})
 
 
 def test_new_fields_are_left_out_and_counted() -> None:
@@ -48,7 +48,7 @@ def test_new_fields_are_left_out_and_counted() -> None:
     result = transform.apply(batch(OLD, NEW, {"id": 3, "size": 4}))
     assert result.records == [OLD, {"id": 2, "town": "Bonn"}, {"id": 3}]
     assert result.dropped == [Dropped("values of the new field 'towns.size'", 2, "3", expected=True)]
-    assert transform.found == {}, "the next run must leave it out too"
+    assert transform.new_fields == {}, "the next run must leave it out too"
 
 
 def test_a_new_field_stops_the_run() -> None:
@@ -67,14 +67,14 @@ def test_a_record_without_a_required_field_is_rejected() -> None:
 def test_other_streams_pass() -> None:
     transform = made(KNOWN, new_fields="freeze", stream="towns", required=["id"])
     assert transform.apply(batch({"x": 1}, stream="others")).records == [{"x": 1}]
-    assert transform.found == {}
+    assert transform.new_fields == {}
 
 
 def test_a_field_for_each_id_does_not_fill_the_memory() -> None:
     transform = made(KNOWN, new_fields="evolve")
     for number in range(3):
         transform.apply(batch({f"{number}-{at}": at for at in range(MOST)}))
-    assert len(transform.found["towns"]) == MOST
+    assert len(transform.new_fields["towns"]) == MOST
 
 
 def test_a_required_field_must_be_known() -> None:

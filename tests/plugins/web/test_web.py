@@ -58,15 +58,15 @@ class Site:
             task="t",
             run=f"r{len(self.api.asked)}",
             since=since and Since("", since),
-            notes=self.notes,
-            replaced=self.replaced,
+            source_state=self.notes,
+            replaced_positions=self.replaced,
         )
         self._positions = {}
         for plan in await source.plan(request):
             async for batch in source.collect(CollectContext(request=request, shard=plan, resume=resume)):
                 self.batches.append(batch)
                 self._positions[plan.key] = batch.end
-        self._planned = getattr(source, "notes", {})
+        self._planned = dict(source.source_state)
         return [record for batch in self.batches for record in batch.records]
 
     async def crawl(self, start: str = "/", **options: Any) -> list[str]:

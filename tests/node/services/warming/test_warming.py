@@ -80,9 +80,9 @@ async def test_the_first_request_takes_the_open_connection() -> None:
     async with serving() as api:
         api.handler = answer
         source = await api.collector()
-        await source.warm()
+        await source.warm_up()
         await until(lambda: bool(connections(api)), "the server has a connection")
-        await source.check()
+        await source.check_connection()
         assert connections(api) == [api.asked[0].protocol]
 
 

@@ -1,0 +1,394 @@
+"""The base classes of plugins. Subclass one, and override only what your plugin needs.
+
+Positions. A `Position` is any JSON value. Only the source that made it can interpret and order it. `None` means
+"nothing yet". A batch covers the source positions `(start, end]`, and each batch of a shard starts where the previous
+one ended. The position that the sink has committed is the progress of the shard.
+
+Exactly once. `Sink.commit` is a compare-and-set on the position of the shard, atomic with the records written since
+the last commit. If the position is not the expected one, another node has worked on the same shard. The sink then
+discards its uncommitted records and raises `PositionMoved`, and the node continues from the sink's position.
+"""
+
+import contextlib
+import hashlib
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
+from pathlib import Path
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, get_args
+
+from collect_node.plugin.context import PluginContext
+from collect_node.plugin.data import (
+    Batch,
+    Checkpoint,
+    CollectContext,
+    CollectRequest,
+    Effect,
+    Position,
+    Record,
+    RunSummary,
+    ShardPlan,
+    SinkContext,
+    SinkHistory,
+    Stream,
+)
+from collect_node.plugin.erasure import Erasure
+from collect_node.plugin.errors import Permanent
+from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.hosts import addresses
+from collect_node.plugin.options import PluginOptions
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    OptionsT = typing_extensions.TypeVar("OptionsT", bound=PluginOptions, default=Any)
+else:  # Python 3.11 has no defaults for type variables
+    OptionsT = TypeVar("OptionsT", bound=PluginOptions)
+
+
+class Plugin(ABC, Generic[OptionsT]):
+    """What sources, sinks and transforms have in common. The node creates instances without arguments.
+
+    Attributes:
+        Options: The class of the options. `class MySource(Source[MyOptions])` sets it. Default: no options.
+        version: Default: the version of the package that contains the plugin.
+        modes: For a source, some of "full", "incremental" and "range". For a sink, of "append", "upsert" and "replace".
+        inline: The plugin may run on the node's event loop instead of in a worker process. Nothing can interrupt it
+            there, so it must not evaluate expressions, patterns or templates, or parse data from outside.
+        operational_options: The options of a source or transform that do not affect its output, such as timeouts and
+            credentials. If the user changes only these, the task keeps its cursor and its records.
+        context: What the node provides. Set by `initialize`.
+        options: The options from the task file, with the values of secrets filled in. Set by `initialize`.
+    """
+
+    Options: ClassVar[type[Any]] = PluginOptions
+    version: ClassVar[str | None] = None
+    modes: ClassVar[frozenset[str]] = frozenset()
+    inline: ClassVar[bool] = False
+    operational_options: ClassVar[frozenset[str]] = frozenset()
+    context: PluginContext
+    options: OptionsT
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        super().__init_subclass__(**keywords)
+        for base in () if "Options" in vars(cls) else vars(cls).get("__orig_bases__", ()):
+            for argument in get_args(base):
+                if isinstance(argument, type) and argument is not Any:
+                    cls.Options = argument
+
+    async def initialize(self, context: PluginContext) -> None:
+        """Store `context` and `options`. To open connections, override it and call `super().initialize(context)`."""
+        self.context = context
+        self.options = context.options
+
+    @staticmethod
+    def list_paths(options: OptionsT) -> Sequence[str]:
+        """List the `root:relative` paths that the plugin uses. The task then runs only on nodes that see them."""
+        return ()
+
+    @staticmethod
+    def list_hosts(options: OptionsT) -> Iterable[str]:
+        """List the URLs or hosts that the plugin connects to. A secret that is bound to other hosts is refused.
+
+        Default: the options named url, host or endpoint, also with a prefix (token_url) or in a nested table.
+        """
+        return addresses(options)
+
+
+class Source(Plugin[OptionsT]):
+    """Reads records. Only `collect` is required. One instance plans one run or collects one shard.
+
+    Attributes:
+        effect: How often a record is delivered if nodes die. Always AT_LEAST_ONCE if the source is not `replayable`.
+        sharded: False: a run is always one shard with key "0", no start and no end, and may start without a call of
+            `plan`. A range run is always planned. Default: True if the class overrides `plan`.
+        replayable: False: the source gives each record only once, as a queue does. It then needs `acknowledge`, and
+            its positions must never repeat, or a sink would mistake new records for stored ones.
+        deterministic: False: a second read may give different batches, for example if they are timed. After a crash
+            the shard then continues at the position of its sinks, without reading the last commit again.
+        resumes_last_run: Each run continues at the position where the last one ended; see `Since`. The task uses mode
+            "incremental" without an [incremental] table. The source must not be `sharded`.
+        tracks_changes: The source finds out from `source_state` what is new, so mode "incremental" needs no field.
+        limits_own_rate: The source awaits `context.budget.take()` before each request. Otherwise the node applies the
+            task's rate limit, to records.
+        counted_positions: The numbers in positions count bytes, records or pages, so `collect erase` does not mistake
+            them for the values of a field.
+        default_batch_records: Records per batch, unless the task sets `limits.batch_records`.
+        source_state: JSON values that `plan` may set: what the plan covers of each part of the source, such as a file.
+            Once the run is published, later plans find them in `CollectRequest.source_state`.
+    """
+
+    modes: ClassVar[frozenset[str]] = frozenset({"full"})
+    effect: ClassVar[Effect] = Effect.EXACTLY_ONCE
+    sharded: ClassVar[bool] = False
+    replayable: ClassVar[bool] = True
+    deterministic: ClassVar[bool] = True
+    resumes_last_run: ClassVar[bool] = False
+    tracks_changes: ClassVar[bool] = False
+    limits_own_rate: ClassVar[bool] = False
+    counted_positions: ClassVar[bool] = False
+    default_batch_records: ClassVar[int] = 2000
+    source_state: Mapping[str, Any] = MappingProxyType({})
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        super().__init_subclass__(**keywords)
+        if "plan" in vars(cls) and "sharded" not in vars(cls):  # otherwise its shards would be ignored
+            cls.sharded = True
+        if not cls.replayable:
+            cls.effect = Effect.AT_LEAST_ONCE
+
+    @abstractmethod
+    def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        """Yield the batches of the shard, in order. The first one starts at `context.resume`."""
+
+    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
+        """Split a run into shards that cover the request without overlapping. Must not write anything.
+
+        Default: call `check_connection`, and plan one shard.
+        """
+        await self.check_connection()
+        return [ShardPlan(key="0")]
+
+    async def check_connection(self) -> None:
+        """Check that the source can be read. Raise `Permanent` or `Retryable` with a text that names the remedy."""
+
+    @staticmethod
+    def check_file(options: OptionsT, file: Path) -> None:
+        """Raise `InvalidOption` if a file of `list_paths` cannot be read. Called at submit: read only a few bytes."""
+
+    async def discover(self) -> list[Stream]:
+        """List the tables, collections or queues that the source offers."""
+        return []
+
+    async def warm_up(self) -> None:
+        """Load drivers, sign in and fill the cache, but read no records. Another instance starts a run in seconds."""
+
+    async def acknowledge(self, position: Position) -> None:
+        """Let the source forget the records up to this position: all sinks have committed them."""
+
+    @property
+    def needs_commit(self) -> bool:
+        """Whether the source gives no more records before the next `acknowledge`. The node then commits at once."""
+        return False
+
+    async def shutdown(self) -> None:
+        """Release all resources. It may be called twice."""
+
+
+class RecordSource(Source[OptionsT]):
+    """A source without positions of its own. Only `read_records` is required.
+
+    To resume an interrupted run, it reads from the beginning and skips the records that are already stored. A checksum
+    proves that they are the same records. If they are not, it delivers all records again, so none is lost.
+    """
+
+    effect = Effect.AT_LEAST_ONCE
+    deterministic = False
+    counted_positions = True
+
+    @abstractmethod
+    def read_records(self) -> AsyncGenerator[Record, None]:
+        """Yield all records, each as a new dict, and in the same order each time if possible."""
+
+    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        """Yield the records in batches. A position is [restarts, records since the last restart, their checksum]."""
+        position = context.resume
+        restarts, count, stored_checksum = position or (0, 0, "")
+        checksum = hashlib.blake2b(digest_size=16)
+        async with contextlib.AsyncExitStack() as stack:
+            records = await stack.enter_async_context(contextlib.aclosing(self.read_records()))
+            for _ in range(count):
+                checksum.update(to_json(await anext(records, None)))
+            if count and checksum.hexdigest() != stored_checksum:
+                self.context.log(
+                    "the source has changed since the interruption; all its records are read again"
+                )
+                restarts, count, checksum = restarts + 1, 0, hashlib.blake2b(digest_size=16)
+                await stack.aclose()
+                records = await stack.enter_async_context(contextlib.aclosing(self.read_records()))
+            while True:
+                batch = Batch("", [], position, None)
+                async for record in records:
+                    checksum.update(encoded := to_json(record))
+                    batch.records.append(record)
+                    batch.bytes += len(encoded)
+                    if len(batch.records) >= context.batch_records or batch.bytes >= context.batch_bytes:
+                        break
+                if not batch.records:
+                    return
+                count += len(batch.records)
+                position = batch.end = [restarts, count, checksum.hexdigest()]
+                yield batch
+
+
+class Sink(Plugin[OptionsT]):
+    """Stores the records of a shard together with its position. `open`, `write` and `commit` are required.
+
+    One instance serves one shard or one `publish`. If your system cannot store positions, subclass `AppendSink`.
+
+    With `read_history`, `write_identity`, `verify_published` and `verify_shards` (all or none), the node notices a sink
+    that has lost records, is ahead of the mesh, or belongs to another task of the same name. It calls them without
+    `open`, before a run begins and before it is published, and may go on to use the same instance. Keep their state
+    next to the records, so that restoring a backup takes both back in time. Such a sink must return full checkpoints.
+
+    Attributes:
+        effect: How often a record is stored if nodes die.
+        refuses_at_commit: `commit` may raise `RecordsRefused`. The node then keeps records until they are committed.
+        verifiable: Whether the node checks the sink as described above. True if the class overrides `read_history`.
+    """
+
+    modes: ClassVar[frozenset[str]] = frozenset({"append"})
+    effect: ClassVar[Effect] = Effect.EXACTLY_ONCE
+    refuses_at_commit: ClassVar[bool] = False
+    verifiable: ClassVar[bool] = False
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        super().__init_subclass__(**keywords)
+        cls.verifiable = cls.read_history is not Sink.read_history
+
+    @abstractmethod
+    async def open(self, context: SinkContext) -> Checkpoint:
+        """Prepare to write one shard, and return its last committed checkpoint: `Checkpoint()` for a new shard."""
+
+    @abstractmethod
+    async def write(self, batch: Batch) -> None:
+        """Accept a batch, to be stored by the next commit.
+
+        Raises:
+            RecordError: To refuse one record. Raise it before you accept any record of the batch. The node makes the
+                record a dead letter, and writes the rest of the batch again.
+        """
+
+    @abstractmethod
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
+        """Store the written records and the checkpoint `to` atomically, if the stored position is still `expected`.
+
+        Raises:
+            PositionMoved: The stored position is another one. Discard the uncommitted records first.
+        """
+
+    async def publish(self, run: RunSummary) -> None:
+        """Make the records of finished shards visible. Must be idempotent: it may run twice, on any node."""
+
+    async def check_batch(self, batch: Batch) -> None:
+        """Raise the same `RecordError` as `write`, but store nothing. Finds the dead letters of a node that died."""
+
+    @property
+    def needs_commit(self) -> bool:
+        """Whether the sink holds as many uncommitted records as it can. The node then commits at once."""
+        return False
+
+    @property
+    def accepts_structs(self) -> bool:
+        """Whether the sink only encodes records with msgspec, so that they may be structs instead of dicts."""
+        return False
+
+    async def erase_records(self, erasure: Erasure) -> int:
+        """Delete the stored records that match, and return their number. Called without `open`.
+
+        Retention and `collect erase` need it. Default: raise `Permanent`.
+        """
+        raise Permanent("it cannot delete records; delete them where it has sent them", code="plugin")
+
+    async def find_remains(self, erasure: Erasure) -> list[str]:
+        """Name the places where the sink's own state, such as a stored position, still contains an erased value."""
+        return []
+
+    async def read_history(self, task: str) -> SinkHistory:
+        """Return what the sink remembers of the task with this id."""
+        raise NotImplementedError
+
+    async def write_identity(self, task: str, identity: str) -> None:
+        """Store a short text that identifies the task, in place of the previous one."""
+        raise NotImplementedError
+
+    async def verify_published(self, task: str, *, accept: bool) -> str:
+        """Describe published records that are missing, such as "table 'orders' does not exist"; "" if none are.
+
+        It must be cheap, however large the result is. Records that the sink itself deleted are not missing. With
+        `accept`, take the present content as complete from now on, and return "".
+        """
+        raise NotImplementedError
+
+    async def verify_shards(
+        self, context: SinkContext, shards: Sequence[str], *, discard: bool
+    ) -> Mapping[str, Position]:
+        """Return the committed positions, by shard key. Leave out shards that have lost unpublished records.
+
+        Args:
+            context: Names the task and the run.
+            shards: The keys of the shards to look up.
+            discard: Also remove the rest of a shard that has lost records, so that `open` finds it empty.
+        """
+        raise NotImplementedError
+
+    async def shutdown(self) -> None:
+        """Release all resources, and discard uncommitted records. It may be called twice."""
+
+
+class AppendSink(Sink[OptionsT]):
+    """A sink for a system that stores no positions, such as a queue or a webhook. Only `write` is required.
+
+    `write` must not return before the records are delivered. A sink that buffers them must deliver them in `commit`.
+    After a crash the shard resumes at its last reported position, so the last records may be written twice.
+
+    Attributes:
+        shard: The shard whose records the sink takes. Set by `open`.
+    """
+
+    effect = Effect.AT_LEAST_ONCE
+    shard: SinkContext
+
+    async def open(self, context: SinkContext) -> Checkpoint:
+        """Store `shard`, and return the position that the shard has last reported to the mesh."""
+        self.shard = context
+        return Checkpoint(context.resume)
+
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
+        """Do nothing, because `write` has delivered the records."""
+
+
+class Transform(Plugin[OptionsT]):
+    """Changes records between source and sink. Only `apply` is required. It may run again on the same records.
+
+    Attributes:
+        new_fields: Stream -> the fields that go to the sinks for the first time. The run shows them, and later runs
+            find them in `PluginContext.known_fields`. To add one, assign a new dict; never change the old one.
+    """
+
+    new_fields: dict[str, list[str]] = {}
+
+    @abstractmethod
+    def apply(self, batch: Batch) -> Batch:
+        """Return a changed batch with the same positions. Must not modify the given batch or its records.
+
+        To refuse records, return them in `rejected`, or raise `RecordError` for one. The given batch has no `rejected`
+        and no `dropped`, because what the source left out is already counted.
+        """
+
+    @staticmethod
+    def source_field(options: OptionsT, field: str, /) -> str:
+        """Return the name that a field had before this transform; "" if it is new or if that is unknown.
+
+        The node calls it at submit, to check that the fields which a sink needs still exist.
+
+        Raises:
+            LookupError: No record has the field afterwards. The text gives the reason, such as "a transform drops".
+        """
+        return ""
+
+
+def find_fault(plugin: object, base: type) -> str | None:
+    """Explain why a node would refuse this plugin class, and how to fix it. None: it would accept it.
+
+    `base`: `Source`, `Sink` or `Transform`.
+    """
+    if not (isinstance(plugin, type) and issubclass(plugin, Plugin) and base in plugin.__mro__):
+        return f"it is not a {base.__name__}; make it a subclass of collect_node.plugin.{base.__name__}"
+    if plugin.__abstractmethods__:
+        return f"it lacks {', '.join(sorted(plugin.__abstractmethods__))}"
+    if not issubclass(plugin.Options, PluginOptions):
+        return "its Options must be a subclass of collect_node.plugin.PluginOptions"
+    if not plugin.Options.__struct_config__.forbid_unknown_fields:
+        return "its Options lack forbid_unknown_fields=True, so misspelt options would go unnoticed"
+    return None

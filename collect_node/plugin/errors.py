@@ -1,0 +1,78 @@
+"""The errors that plugins raise. Any other exception is shown to the user as a fault of the plugin."""
+
+from collections.abc import Sequence
+
+from collect_node.plugin.data import Position, Record
+
+
+class CollectError(Exception):
+    """Base class of the errors that plugins raise on purpose. `code`: a short stable word to filter by."""
+
+    code = "error"
+
+    def __init__(self, message: str, *, code: str | None = None) -> None:
+        super().__init__(message)
+        self.code = code or type(self).code
+
+
+class Retryable(CollectError):
+    """A temporary failure. The shard is retried after `after` seconds, or else as the task's retry policy says.
+
+    `patience`: the source is working but asks the caller to come back later. The shard is then retried until it has
+    made no progress for that many seconds, however many attempts this takes.
+    """
+
+    code = "retryable"
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        after: float | None = None,
+        patience: float | None = None,
+        code: str | None = None,
+    ) -> None:
+        super().__init__(message, code=code)
+        self.after = after
+        self.patience = patience
+
+
+class Permanent(CollectError):
+    """A permanent failure. The shard fails with this message and is not retried."""
+
+    code = "permanent"
+
+
+class RecordError(CollectError):
+    """A transform or sink refuses one record. The record becomes a dead letter and the shard continues."""
+
+    code = "record"
+
+    def __init__(self, record: Record, reason: str, *, code: str | None = None) -> None:
+        super().__init__(reason, code=code)
+        self.record = record
+        self.reason = reason
+
+
+class RecordsRefused(CollectError):
+    """A commit found that the destination refuses some records, for example because they break a constraint.
+
+    Nothing was stored. The sink has dropped these records and kept the others. The pipeline turns them into dead
+    letters, then repeats the commit. Only a sink with `refuses_at_commit` may raise it.
+    """
+
+    code = "record"
+
+    def __init__(self, errors: Sequence[RecordError]) -> None:
+        super().__init__(errors[0].reason, code=errors[0].code)
+        self.errors = errors
+
+
+class PositionMoved(CollectError):
+    """The sink is not at the position that the commit expected. Nothing was stored. `position`: the sink's position."""
+
+    code = "position-moved"
+
+    def __init__(self, position: Position) -> None:
+        super().__init__(f"the shard's position is now {position!r}")
+        self.position = position
