@@ -163,7 +163,6 @@ class App:
             policy_of=self.quotas.policy_of,
             workers=config.resources.workers,
             worker_memory=config.resources.worker_memory,
-            locks=locks.answer,
             programs=programs_of(config),
             ask=self.driver.rpc.call_here,
         )

@@ -14,15 +14,23 @@ A call is a struct. Its `name`, its fields and the shape of its answer are the w
 Nodes of different versions share a mesh. All fields are always sent, and unknown keys are ignored. So a new field of a
 call or of an answer needs a default. A call to the node itself is neither copied nor checked, so do not change a call
 or its answer. `node.runtime.calls` carries calls between nodes.
+
+Declare a call beside its handler. Services do not import each other, so the calls from one service to another stand at
+the end of this module. The calls of plugins are in `node.execution.plugin_calls`.
 """
 
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, get_args
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, cast, get_args
 
 import msgspec
 
+from collect_node.schema.tasks import Finding, Task
+from node.problems import refuse
+
 R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+C = TypeVar("C", bound="Call[Any]")
 Method = TypeVar("Method", bound=Callable[[Any, Any], Awaitable[Any]])
 
 
@@ -38,8 +46,8 @@ class _CallMeta(msgspec.StructMeta):
         return super().__new__(mcs, title, bases, namespace, **options)
 
 
-class Call(msgspec.Struct, Generic[R], metaclass=_CallMeta):
-    """A request whose answer has the type `R`. A subclass without a `name` only holds fields that calls share."""
+class Call(msgspec.Struct, Generic[R_co], metaclass=_CallMeta):
+    """A request whose answer has the type in brackets. A subclass without a `name` only holds shared fields."""
 
     wire_name: ClassVar[str]
     answer_type: ClassVar[Any]
@@ -82,3 +90,68 @@ def find_handlers(*owners: object) -> dict[str, CallHandler]:
         for name, function in inspect.getmembers(type(owner), inspect.isfunction)
         for call_type in vars(function).get("call_types", ())
     }
+
+
+def decode_call(call_type: type[C], arguments: dict[str, Any]) -> C:
+    """Build a call from plain values that are not trusted. Raises Refused 400."""
+    try:
+        return cast("C", msgspec.convert(arguments, call_type))
+    except msgspec.ValidationError as error:
+        raise refuse(400, "malformed-call", f"the call {call_type.wire_name} is malformed: {error}") from None
+
+
+# ---- calls from one service to another
+
+
+class SubmitTaskFile(Call[list[str]], name="create"):
+    """Any service -> tasks: check and submit a decoded task file. Answer: the ids, when the tasks are durable."""
+
+    task: Any
+    key: str | None
+
+
+class SortedTasks(msgspec.Struct):
+    """`more`: the node has too many matching tasks to sort them all."""
+
+    tasks: list[Task]
+    more: bool
+
+
+class TaskSearch(Call[R], kw_only=True):
+    """Selects tasks in some slots of a node. The answer has up to `limit` + 1, which shows whether more follow."""
+
+    slots: list[int]
+    limit: int
+    state: tuple[str, ...] = ()
+    tenant: str | None = None
+    name: str | None = None
+    last_run: str | None = None
+
+
+class ListSortedTasks(TaskSearch[SortedTasks], name="sorted", kw_only=True):
+    """Any service -> tasks: list the first matching tasks by the sort key `sort`."""
+
+    sort: str
+
+
+class ExpireAuditEntries(Call[int], name="audit-expire"):
+    """Retention -> audit: delete a tenant's entries from `before` this time. `plan`: only count. Answer: how many."""
+
+    tenant: str
+    before: str
+    plan: bool
+
+
+class MirrorFindings(msgspec.Struct):
+    """`next`: the slot after which to continue; None at the end."""
+
+    findings: list[Finding]
+    next: int | None
+
+
+class VerifyMirror(Call[MirrorFindings], name="verify-store"):
+    """Verify -> mirrors: compare some slots of a steward, from the slot `after` on, with the mirror `store`."""
+
+    store: str
+    after: int
+    repair: bool

@@ -17,6 +17,7 @@ from structlog import get_logger
 from collect_node.schema.cluster import Concern
 from node.api.app import Guard, Witness
 from node.api.route import Route, find_routes
+from node.calls import find_handlers
 from node.config.config import Config
 from node.config.setting import Setting
 from node.core.machine import Core
@@ -160,7 +161,7 @@ class Service:
 
 def make_services(kinds: Iterable[type[Service]], host: Host) -> None:
     """Make the services, and answer the calls of other nodes. Raises ValueError if two share the name of a call."""
-    calls: dict[str, Operation] = {}
+    calls: dict[str, Operation] = {**find_handlers(host.locks)}
     for kind in kinds:
         host.settings.declare(kind.settings)
         service = kind(host)

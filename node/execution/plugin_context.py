@@ -9,11 +9,11 @@ import contextlib
 import uuid
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any
 
 from collect_node.plugin import Metrics, Permanent, Retryable
-from collect_node.schema.cluster import Lock
+from node.calls import Ask
 from node.clock import boottime
+from node.execution.plugin_calls import AcquireLock, ReleaseLock, RenewLock
 from node.problems import Refused
 
 
@@ -106,12 +106,6 @@ class _View:
         self._tally.add(self._plugin, name, amount)
 
 
-Ask = Callable[[str, dict[str, Any]], Awaitable[Any]]
-"""`(operation, arguments)`: one of the `calls` of a service of this node. Raises Refused."""
-
-AskLock = Callable[[str, dict[str, Any]], Awaitable[Lock]]
-"""`(operation, arguments)`: acquire, renew or release a lock. Raises Refused."""
-
 PAUSE = 0.5
 """Seconds between two attempts to get a lock that is taken."""
 LONGEST = 3600.0
@@ -147,7 +141,7 @@ class Held:
 class TaskLocks:
     """The named locks of one task. `holder()`: the name that other clients see as the holder."""
 
-    def __init__(self, ask: AskLock, tenant: str, holder: Callable[[], str]) -> None:
+    def __init__(self, ask: Ask, tenant: str, holder: Callable[[], str]) -> None:
         self._ask, self._tenant, self._holder = ask, tenant, holder
 
     @contextlib.asynccontextmanager
@@ -165,17 +159,15 @@ class TaskLocks:
                 await renewal
             if not held.lost:
                 with contextlib.suppress(Refused):  # the lock expires anyway
-                    await self._ask("release", {"tenant": self._tenant, "name": name, "token": held.number})
+                    await self._ask(ReleaseLock(self._tenant, name, held.number))
 
     async def _acquire(self, name: str, ttl: float, wait: float | None) -> Held:
-        arguments = {
-            "tenant": self._tenant, "name": name, "holder": self._holder(), "ttl": ttl, "key": uuid.uuid4().hex
-        }  # fmt: skip
+        call = AcquireLock(self._tenant, name, self._holder(), ttl, uuid.uuid4().hex)
         end = None if wait is None else boottime() + wait
         while True:
             sent = boottime()
             try:
-                lock = await self._ask("acquire", arguments)
+                lock = await self._ask(call)
             except Refused as refused:
                 if end is not None and boottime() + PAUSE > end:
                     raise Retryable(str(refused), code="locked", after=refused.retry_after) from None
@@ -184,14 +176,12 @@ class TaskLocks:
             await asyncio.sleep(PAUSE)
 
     async def _keep(self, held: Held, name: str, ttl: float) -> None:
-        arguments = {
-            "tenant": self._tenant, "name": name, "holder": self._holder(), "ttl": ttl, "token": held.number
-        }  # fmt: skip
+        call = RenewLock(self._tenant, name, self._holder(), ttl, held.number)
         while not held.lost:
             await asyncio.sleep(ttl / 3)
             sent = boottime()
             try:
-                lock = await self._ask("renew", arguments)
+                lock = await self._ask(call)
             except Refused as refused:
                 if refused.problem.status == 409:
                     held.end()

@@ -32,12 +32,12 @@ from collect_node.plugin import (
 from collect_node.plugin.hosts import REMEDY, list_recipients, refusal
 from collect_node.plugin.options import OptionErrors, resolve
 from collect_node.schema.spec import TaskSpec
+from node.calls import Ask
 from node.core.protocol.jobs import DeadLetter, Job
-from node.execution.cache import TenantCache
 from node.execution.dead_letters import ReplaySource
 from node.execution.loop import Turn
-from node.execution.plugin_context import Ask, AskLock, Gcra, TaskLocks, Unlimited
-from node.execution.plugin_settings import PluginSettings
+from node.execution.plugin_calls import PluginSettings, RaiseAlert, StoreDeadLetters, TenantCache
+from node.execution.plugin_context import Gcra, TaskLocks, Unlimited
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import Sandboxes
 from node.execution.secrets import Secrets, clean, scrub, scrub_record
@@ -110,7 +110,6 @@ class PluginHost:
     turn: Turn
     http: Callable[..., Any] | None = None
     network: Network | None = None
-    locks: AskLock | None = None
     ask: Ask | None = None
     programs: Mapping[str, Program] = field(default_factory=dict)
     cadence: Cadence = field(default_factory=Cadence)
@@ -211,17 +210,15 @@ class JobPlugins:
         job, ask = self.job, self._host.ask
         if ask is None or job.letters:
             return False
-        names = {"job": job.key, "token": job.token, "origin": job.sink_run, "attempt": job.attempt}
         try:
-            return bool(await ask("letters.store", {**names, "letters": letters}))
+            await ask(StoreDeadLetters(job.key, job.token, job.sink_run, job.attempt, letters))
         except UNENCODABLE as error:
             raise Permanent(f"faulty plugin: they cannot be reported ({error})", code="plugin") from None
         except Refused as refused:
-            if refused.problem.status == 501:
-                return False
             raise Retryable(
                 f"cannot be stored: {refused}", patience=_LEDGER_PATIENCE, code="ledger"
             ) from None
+        return True
 
     def request(self) -> CollectRequest:
         job = self.job
@@ -338,7 +335,7 @@ class JobPlugins:
             alert=self.alert,
             http=host.http,
             network=host.network,
-            locks=None if host.locks is None else TaskLocks(host.locks, self.job.tenant, self._holder),
+            locks=None if host.ask is None else TaskLocks(host.ask, self.job.tenant, self._holder),
             isolated=self.spec.isolated,
             secrets=secrets,
             max_download=self._find_download_limit(),
@@ -362,9 +359,8 @@ class JobPlugins:
 
     async def alert(self, text: str, *, critical: bool = False) -> None:
         if self._host.ask is not None:
-            task = {"tenant": self.job.tenant, "task": self.key.task, "name": self.spec.name}
             masked = clean(scrub(text, self.secret_values))
-            await self._host.ask("alert-raise", {**task, "text": masked, "critical": critical})
+            await self._host.ask(RaiseAlert(self.job.tenant, self.key.task, self.spec.name, masked, critical))
 
     def _holder(self) -> str:
         key = self.key

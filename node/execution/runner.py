@@ -18,13 +18,14 @@ import msgspec
 
 from collect_node.plugin import Program, Retryable
 from collect_node.schema.access import TenantPolicy
+from node.calls import Ask
 from node.core.protocol.jobs import UNLEASED, Bundle, BundleReport, Job, JobKey, Report
 from node.execution.bundle import BundleProgress, BundleRun, is_simple
 from node.execution.bundle_queue import BundleQueue
 from node.execution.job import GRACE, JobRun, refusal
 from node.execution.loop import JobLoop, StopReason, Turn
 from node.execution.memory import MemoryLimits
-from node.execution.plugin_context import Ask, AskLock, Tally
+from node.execution.plugin_context import Tally
 from node.execution.plugins import Cadence, JobPlugins, PluginHost, Registry, decode
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import Sandboxes
@@ -100,7 +101,6 @@ class Runner:
         worker_registry: str = "plugins.registry:Registry.installed",
         cadence: Cadence | None = None,
         policy_of: Callable[[str], TenantPolicy | None] = lambda _: None,
-        locks: AskLock | None = None,
         ask: Ask | None = None,
         programs: dict[str, Program] | None = None,
     ) -> None:
@@ -132,7 +132,6 @@ class Runner:
             http=self._web.session,
             network=network,
             sandboxes=self._sandboxes,
-            locks=locks,
             ask=ask,
             programs=programs or {},
             cadence=cadence,
@@ -160,7 +159,6 @@ class Runner:
             on_prompt=self._prompt.add,
             log=log,
             tally=self._tally,
-            locks=locks,
             ask=ask,
         )
 

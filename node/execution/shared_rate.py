@@ -10,8 +10,10 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Budget, Permanent, Permit, Retryable
+from node.calls import Ask
 from node.clock import boottime
-from node.execution.plugin_context import Ask, Unlimited
+from node.execution.plugin_calls import ListResources, ReadTargetLimits, RequestPermit, RequestTurn
+from node.execution.plugin_context import Unlimited
 from node.problems import Refused
 
 LATE = 0.03
@@ -53,7 +55,7 @@ class SharedRate:
     async def permit(self) -> AsyncIterator[Permit]:
         """Take the turn last, because waiting after it would bunch requests together."""
         await self._own.take(1)
-        limited, rated = await self._ask("permit.limits", {"key": self._key})
+        limited, rated = await self._ask(ReadTargetLimits(self._key))
         if not (limited or rated or self._rate):
             raise Retryable(no_limit(self._key), code="rate")
         async with self._held() if limited else contextlib.nullcontext(Permit()) as permit:
@@ -63,32 +65,30 @@ class SharedRate:
 
     async def claim(self, request: str) -> None:
         """Wait for a permit. The caller must renew and release it."""
-        await self._until(
-            lambda: self._ask("permit.ask", {"key": self._key, "request": request, "action": "claim"})
-        )
+        await self._until(lambda: self._ask(RequestPermit(self._key, request, "claim")))
 
     @contextlib.asynccontextmanager
     async def _held(self) -> AsyncIterator[Permit]:
-        names, permit, renewal = {"key": self._key, "request": uuid.uuid4().hex}, Permit(), None
+        request, permit, renewal = uuid.uuid4().hex, Permit(), None
         try:
-            await self.claim(names["request"])
-            renewal = asyncio.create_task(self._renew(names))
+            await self.claim(request)
+            renewal = asyncio.create_task(self._renew(request))
             yield permit
         finally:
             if renewal is not None:
                 renewal.cancel()
-            await self._tell({**names, "action": "release", "outcome": permit.outcome})
+            await self._tell(RequestPermit(self._key, request, "release", permit.outcome))
 
-    async def _renew(self, names: dict[str, str]) -> None:
+    async def _renew(self, request: str) -> None:
         while not _cancelled():  # on Python 3.11 a call can swallow the cancel
             await asyncio.sleep(RENEWAL)
-            await self._tell({**names, "action": "renew"})
+            await self._tell(RequestPermit(self._key, request, "renew"))
 
-    async def _tell(self, arguments: dict[str, Any]) -> None:
+    async def _tell(self, call: RequestPermit) -> None:
         """If the message is lost, the permit simply expires."""
         with contextlib.suppress(Refused, TimeoutError):
             async with asyncio.timeout(RENEWAL):
-                await self._ask("permit.ask", arguments)
+                await self._ask(call)
 
     async def _until(self, given: Callable[[], Awaitable[bool]]) -> None:
         answered = boottime()
@@ -105,8 +105,7 @@ class SharedRate:
 
     async def _turn(self, amount: float) -> bool:
         asked, usual = boottime(), self._round_trip
-        question = {"key": self._key, "amount": amount, "rate": self._rate}
-        given, wait, interval = await self._ask("rate.ask", question)
+        given, wait, interval = await self._ask(RequestTurn(self._key, amount, self._rate))
         took = boottime() - asked
         self._round_trip = min(usual or took, took)
         await asyncio.sleep(wait if given else wait * (0.5 + random.random()))  # so no shard is always first
@@ -131,4 +130,4 @@ class TenantResources(msgspec.Struct, frozen=True):
         return SharedRate(self.ask, rate_name(self.tenant, key), Unlimited()).permit()
 
     async def status(self) -> list[dict[str, Any]]:
-        return list(await self.ask("resources.status", {"tenant": self.tenant}))
+        return list(msgspec.to_builtins(await self.ask(ListResources(self.tenant))))

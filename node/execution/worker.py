@@ -188,7 +188,6 @@ class Link(asyncio.Protocol):
             http=Web(rules).session,
             network=rules,
             cadence=setup.cadence,
-            locks=self._questions.ask_lock,
             ask=self._questions.ask,
             programs=setup.programs,
         )

@@ -23,11 +23,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from node.calls import Ask
 from node.core.protocol.jobs import WORKER_DIED, Job, JobKey, Report
 from node.execution.bundle import BundleProgress
 from node.execution.job import refusal
 from node.execution.memory import MemoryLimits, Scopes
-from node.execution.plugin_context import Ask, AskLock, Tally
+from node.execution.plugin_context import Tally
 from node.execution.suspects import Suspects, task_of
 from node.execution.watchdog import MAX_STEP, Verdict
 from node.execution.worker_process import Worker, WorkerOwner
@@ -98,7 +99,6 @@ class Pool:
         on_prompt: Callable[[tuple[str, ...]], None],
         log: Callable[..., None],
         tally: Tally,
-        locks: AskLock | None = None,
         ask: Ask | None = None,
     ) -> None:
         self._size, self._memory = size, memory
@@ -112,7 +112,7 @@ class Pool:
             on_exit=self._on_exit,
             log=log,
             tally=tally,
-            parts={"locks": locks, "services": ask},
+            ask=ask,
         )
         self.suspects = Suspects()
         self._workers: list[Worker] = []

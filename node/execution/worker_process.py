@@ -10,17 +10,18 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import cast
 
 import psutil
 
+from node.calls import Ask
 from node.core.protocol.jobs import Bundle, Job, JobKey, Report
 from node.execution.bundle import BundleProgress
 from node.execution.loop import StopReason
 from node.execution.memory import Scopes
-from node.execution.plugin_context import Ask, Tally
+from node.execution.plugin_context import Tally
 from node.execution.suspects import task_of
 from node.execution.watchdog import Activity, Verdict, Watchdog
 from node.execution.worker_protocol import (
@@ -57,7 +58,7 @@ class WorkerOwner:
     """What a worker needs from its pool.
 
     `on_idle`: called when its last job has ended. `on_exit`: called when its process was reaped; `jobs` and `bundles`
-    then hold the unfinished work. `parts`: who answers the questions of plugins.
+    then hold the unfinished work. `ask`: answers the calls of plugins.
     """
 
     setup: Setup
@@ -68,7 +69,7 @@ class WorkerOwner:
     on_exit: Callable[["Worker", Verdict], None]
     log: Callable[..., None]
     tally: Tally
-    parts: Mapping[str, Ask | None]
+    ask: Ask | None
 
 
 class Worker(asyncio.Protocol):
@@ -223,7 +224,7 @@ class Worker(asyncio.Protocol):
                     pass
 
     def _answer(self, request: Question) -> None:
-        task = asyncio.get_running_loop().create_task(answer(request, self._owner.parts))
+        task = asyncio.get_running_loop().create_task(answer(request, self._owner.ask))
         self._questions.add(task)
 
         def done(task: "asyncio.Task[Reply]") -> None:

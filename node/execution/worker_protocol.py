@@ -9,17 +9,16 @@ socket is private. So a frame that does not decode is a bug, and the error is ra
 
 import asyncio
 import struct
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, cast
 
 import msgspec
 
 from collect_node.plugin import Program
-from collect_node.schema.cluster import Lock
-from collect_node.schema.tasks import Problem
+from node.calls import Ask, Call, R, decode_call
 from node.core.protocol.jobs import Bundle, Job, JobKey, Report
 from node.execution.bundle import BundleProgress
-from node.execution.plugin_context import Ask
+from node.execution.plugin_calls import PLUGIN_CALLS
 from node.execution.plugins import Cadence
 from node.problems import Refused, refuse
 
@@ -103,12 +102,11 @@ class PluginCounted(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class Question(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """A plugin asks its node. `part`: "locks" or "services". Answered by Reply."""
+    """A plugin calls its node. `name`: one of `PLUGIN_CALLS`. `arguments`: the call's fields. Answered by Reply."""
 
     number: int
-    part: str
-    operation: str
-    arguments: dict[str, Any]
+    name: str
+    arguments: Any
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True, tag=7):
@@ -172,22 +170,19 @@ class Questions:
         self._waiting: dict[int, asyncio.Future[Reply]] = {}
         self._number = 0
 
-    async def ask_lock(self, operation: str, arguments: dict[str, Any]) -> Lock:
-        return msgspec.convert(await self.ask(operation, arguments, part="locks"), Lock)
-
-    async def ask(self, operation: str, arguments: dict[str, Any], *, part: str = "services") -> Any:
+    async def ask(self, call: Call[R]) -> R:
+        """Send a call to the node and return its answer. Raises Refused."""
         self._number += 1
         number = self._number
         future = self._waiting[number] = asyncio.get_running_loop().create_future()
         try:
-            self._send(Question(number, part, operation, arguments))
+            self._send(Question(number, call.wire_name, call))
             reply = await future
         finally:
             del self._waiting[number]
-        if reply.ok:
-            return reply.value
-        refusal = msgspec.convert(reply.value, _Refusal)
-        raise Refused(refusal.problem, retry_after=refusal.retry_after)
+        if not reply.ok:
+            raise Refused.from_wire(reply.value)
+        return cast("R", msgspec.convert(reply.value, call.answer_type))
 
     def resolve(self, message: Reply) -> None:
         future = self._waiting.get(message.number)
@@ -195,18 +190,12 @@ class Questions:
             future.set_result(message)
 
 
-class _Refusal(msgspec.Struct):
-    problem: Problem
-    retry_after: float | None
-
-
-async def answer(request: Question, parts: Mapping[str, Ask | None]) -> Reply:
-    """The node's end: answers one question of a worker."""
+async def answer(question: Question, ask: Ask | None) -> Reply:
+    """Answer one question of a worker, at the node's end."""
     try:
-        if (ask := parts[request.part]) is None:
-            raise refuse(501, "not-known-here", f"this node offers no {request.part}")
-        found = await ask(request.operation, request.arguments)
+        if ask is None or question.name not in PLUGIN_CALLS:
+            raise refuse(501, "not-known-here", f"this node offers no {question.name}")
+        value = await ask(decode_call(PLUGIN_CALLS[question.name], question.arguments))
     except Refused as refused:
-        value = {"problem": msgspec.to_builtins(refused.problem), "retry_after": refused.retry_after}
-        return Reply(request.number, False, value)
-    return Reply(request.number, True, found)
+        return Reply(question.number, False, refused.to_wire())
+    return Reply(question.number, True, value)

@@ -15,7 +15,7 @@ from structlog import get_logger
 
 from gossip.identity import NodeId
 from gossip.member import State
-from node.calls import Call, CallHandler
+from node.calls import Call, CallHandler, decode_call
 from node.core.machine import Core
 from node.core.protocol import messages
 from node.core.protocol.messages import Answer
@@ -137,11 +137,7 @@ class Rpc:
         handler = self._find_handler(name)
         if not isinstance(handler, CallHandler):
             return await handler(arguments)
-        try:
-            call = msgspec.convert(arguments, handler.call_type)
-        except msgspec.ValidationError as error:
-            raise refuse(400, "malformed-call", f"the call {name} is malformed: {error}") from None
-        return await handler.answer(call)
+        return await handler.answer(decode_call(handler.call_type, arguments))
 
     async def _carry_out(self, sender: NodeId, message: messages.Call) -> None:
         await self._serving.wait()

@@ -1,14 +1,15 @@
 """Named locks of users and plugins. Each request asks the voters of the lock's slot; any node can ask."""
 
 import asyncio
-from typing import Any
 
 from collect_node.schema.cluster import Lock
 from collect_node.schema.tasks import ProblemItem
+from node.calls import handles
 from node.clock import boottime, wall_ms
 from node.core.machine import Core
 from node.core.protocol.leases import LOCKS, LeaseToken
 from node.core.quorum.request import Result
+from node.execution.plugin_calls import AcquireLock, ReleaseLock, RenewLock
 from node.problems import Refused, refuse
 from node.runtime.driver import CoreDriver
 from sharding.slots import named_digest, slot_of
@@ -60,16 +61,16 @@ class Locks:
             expires_in=round(result.left, 3),
         )
 
-    async def answer(self, operation: str, arguments: dict[str, Any]) -> Lock:
+    @handles
+    async def answer_plugin(self, call: AcquireLock | RenewLock | ReleaseLock) -> Lock:
         """Carry out a lock operation for a plugin, which may run in a worker process."""
-        match operation:
-            case "acquire":
-                return await self.acquire(**arguments)
-            case "renew":
-                return await self.renew(**arguments)
-            case "release":
-                return await self.release(**arguments)
-        raise refuse(501, "not-known-here", f"this node does not know the operation {operation}")
+        if isinstance(call, AcquireLock):
+            return await self.acquire(call.tenant, call.name, holder=call.holder, ttl=call.ttl, key=call.key)
+        if isinstance(call, RenewLock):
+            return await self.renew(
+                call.tenant, call.name, token=call.token, holder=call.holder, ttl=call.ttl
+            )
+        return await self.release(call.tenant, call.name, token=call.token)
 
     async def _whole(self, tenant: str, name: str, token: int) -> tuple[LeaseToken, str]:
         """The full lease token for this epoch, and its holder."""

@@ -13,7 +13,7 @@ from redis import Redis
 from collect_node import Client
 from node.app import App
 from node.config.stores import StoreConfig
-from node.execution.cache import LARGEST, TenantCache
+from node.execution.plugin_calls import MAX_CACHE_BYTES, TenantCache
 from node.services.cache.disk import Disk
 from node.services.cache.entry import Entry
 from node.services.cache.memory import OVERHEAD, MemoryLevel
@@ -53,7 +53,7 @@ def cache_of(app: App, tenant: str = "shop") -> TenantCache:
 
 async def test_nodes_share_the_entries_of_a_tenant(stack: AsyncExitStack, tmp_path: Path) -> None:
     first, second = await two_nodes(stack, tmp_path)
-    await cache_of(first).put("test", {**ENTRIES, "large": bytes(LARGEST + 1)}, ttl=600)
+    await cache_of(first).put("test", {**ENTRIES, "large": bytes(MAX_CACHE_BYTES + 1)}, ttl=600)
     await cache_of(first).put("test", {"expired": b"1"}, ttl=-1)
     await cache_of(first).put("test", {"kept": b"1"}, ttl=600, durable=True)
     assert await cache_of(second).get("test", [*ENTRIES, "large", "expired"]) == ENTRIES

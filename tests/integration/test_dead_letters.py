@@ -13,7 +13,7 @@ from collect_node.plugin import Retryable
 from node.execution.plugins import Cadence
 from node.execution.progress import Progress
 from node.problems import Refused, refuse
-from node.services.tasks.dead_letters import LetterWrites
+from node.services.tasks.dead_letters import LetterWrites, WriteDeadLetters
 from plugins.registry import Registry
 from tests.node.execution.samples import STORES, CountSource, MemorySink, Store
 from tests.node.running import RunningNode, over, ready
@@ -153,13 +153,13 @@ async def test_a_node_that_has_lost_the_shard_adds_no_letter(
 ) -> None:
     send, refusals = LetterWrites._send, []
 
-    async def after_a_stale_node(self: LetterWrites, arguments: dict[str, Any]) -> bool:
-        delivered = structs.replace(arguments["letters"][0], id="stale", record={"n": 1})
+    async def after_a_stale_node(self: LetterWrites, call: WriteDeadLetters) -> None:
+        delivered = structs.replace(call.letters[0], id="stale", record={"n": 1})
         try:
-            await send(self, arguments | {"node": "stale", "letters": [delivered]})
+            await send(self, structs.replace(call, node="stale", letters=[delivered]))
         except Refused as refused:
             refusals.append(refused.problem.status)
-        return await send(self, arguments)
+        await send(self, call)
 
     monkeypatch.setattr(LetterWrites, "_send", after_a_stale_node)
     await check(client, await submit(client, "sharded", limits={"shards": 1}), store)

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from node.execution.cache import LARGEST
+from node.execution.plugin_calls import MAX_CACHE_BYTES
 
 RESERVE = 1 << 30
 """Bytes of disk space that ordinary entries leave free for the task log."""
@@ -40,7 +40,7 @@ class Disk:
                 for (value,) in db.execute("SELECT value FROM entries WHERE name = ?", (name,)):
                     found[name] = value
                     size += len(value)
-                if size > LARGEST:
+                if size > MAX_CACHE_BYTES:
                     break
         return found
 

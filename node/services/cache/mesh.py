@@ -7,11 +7,11 @@ wrote it and on two others. A look-up can ask all nodes for it, so it is still f
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
 
 from gossip.identity import NodeId
-from node.problems import Refused, refuse
-from node.runtime.calls import NoAnswer, Operation
+from node.calls import Call
+from node.problems import Refused
+from node.runtime.calls import NoAnswer
 from node.service import Host
 from node.services.cache.disk import Disk
 from sharding.placement import rank
@@ -22,14 +22,23 @@ PATIENCE = 5.0
 """Seconds to wait for another node to answer."""
 
 
+class AccessDisk(Call[dict[str, bytes]], name="cache.ordinary", omit_defaults=True):
+    """Any node -> a holder: `read` these names, or `write` these entries. Only the field that is used may be sent."""
+
+    read: Sequence[str] | None = None
+    write: dict[str, bytes] | None = None
+
+
+class AccessDurableDisk(AccessDisk, name="cache.durable"):
+    """The same for durable entries."""
+
+
 class MeshLevel:
     def __init__(self, host: Host, *, durable: bool) -> None:
         self._host, self._durable = host, durable
-        self._name = "durable" if durable else "ordinary"
-        self.disk = Disk(host.data / "cache" / f"{self._name}-1.db", SIZE, durable=durable)
-
-    def operations(self) -> dict[str, Operation]:
-        return {f"cache.{self._name}": self._answer}
+        self._call_type = AccessDurableDisk if durable else AccessDisk
+        name = "durable" if durable else "ordinary"
+        self.disk = Disk(host.data / "cache" / f"{name}-1.db", SIZE, durable=durable)
 
     async def get(self, names: Sequence[str]) -> dict[str, bytes]:
         if not self._durable:
@@ -42,7 +51,7 @@ class MeshLevel:
     async def put(self, entries: Mapping[str, bytes]) -> bool:
         """Whether any node has stored its part."""
         writes = (
-            self._ask(node, {"write": {name: entries[name] for name in names}})
+            self._ask(node, self._call_type(write={name: entries[name] for name in names}))
             for node, names in self._holders(entries).items()
         )
         return any(answer is not None for answer in await asyncio.gather(*writes))
@@ -60,20 +69,13 @@ class MeshLevel:
         return holders
 
     async def _read(self, wanted: Mapping[NodeId, Sequence[str]]) -> dict[str, bytes]:
-        answers = await asyncio.gather(*(self._ask(node, {"read": names}) for node, names in wanted.items()))
+        answers = await asyncio.gather(
+            *(self._ask(node, self._call_type(read=names)) for node, names in wanted.items())
+        )
         return {name: value for answer in answers if answer for name, value in answer.items()}
 
-    async def _ask(self, node: NodeId, arguments: dict[str, Any]) -> Any:
+    async def _ask(self, node: NodeId, call: AccessDisk) -> dict[str, bytes] | None:
         try:
-            return await self._host.rpc.call(node, f"cache.{self._name}", arguments, timeout=PATIENCE)
+            return await self._host.rpc.call(node, call, timeout=PATIENCE)
         except (NoAnswer, Refused):
             return None
-
-    async def _answer(self, arguments: dict[str, Any]) -> dict[str, bytes]:
-        try:
-            if "read" in arguments:
-                return await asyncio.to_thread(self.disk.read, arguments["read"])
-            await asyncio.to_thread(self.disk.write, arguments["write"])
-        except OSError as error:
-            raise refuse(503, "cache", str(error)) from None
-        return {}

@@ -3,32 +3,19 @@
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
-from functools import partial
-from typing import Any
+from collections.abc import Iterable
 
-import msgspec
-
+from node.calls import find_handlers, handles
+from node.execution.plugin_calls import ReadCache, WriteCache
 from node.problems import refuse
 from node.service import Host, Metric, Service
 from node.services.cache.entry import Entry, Level
 from node.services.cache.memory import MemoryLevel
-from node.services.cache.mesh import MeshLevel
+from node.services.cache.mesh import AccessDisk, AccessDurableDisk, MeshLevel
 from node.services.cache.redis import RedisLevel
 
 MEMORY = 16 << 20
 """Size of the first level, in bytes."""
-
-
-class Question(msgspec.Struct):
-    """A plugin -> its node: the arguments of `collect_node.plugin.Cache`."""
-
-    tenant: str
-    kind: str
-    durable: bool
-    keys: list[str] = []
-    entries: dict[str, bytes] = {}
-    ttl: float = 0.0
 
 
 class CacheService(Service):
@@ -41,50 +28,54 @@ class CacheService(Service):
             self._levels["redis"] = self._redis = RedisLevel(store)
         self._levels["mesh"] = self._mesh
         self._lookups: Counter[tuple[str, str, str]] = Counter()
-        self.calls = {
-            "cache.get": self._get,
-            "cache.put": self._put,
-            **self._mesh.operations(),
-            **self._durable.operations(),
-        }
+        self.calls = find_handlers(self)
 
-    async def _get(self, arguments: dict[str, Any]) -> dict[str, bytes]:
-        asked, entry_of = self._understand(arguments)
-        missing = {entry.name: entry for entry in map(entry_of, asked.keys)}
-        found: dict[str, bytes] = {}
+    @handles
+    async def _access_disk(self, call: AccessDisk | AccessDurableDisk) -> dict[str, bytes]:
+        disk = self._durable.disk if isinstance(call, AccessDurableDisk) else self._mesh.disk
+        try:
+            if call.read is not None:
+                return await asyncio.to_thread(disk.read, call.read)
+            await asyncio.to_thread(disk.write, call.write or {})
+        except OSError as error:
+            raise refuse(503, "cache", str(error)) from None
+        return {}
+
+    @handles
+    async def _read_entries(self, call: ReadCache) -> dict[str, bytes]:
+        missing = {entry.name: entry for entry in self._build_entries(call, call.keys)}
+        values: dict[str, bytes] = {}
         earlier: list[Level] = []
-        for label, level in [("mesh", self._durable)] if asked.durable else self._levels.items():
+        for label, level in [("mesh", self._durable)] if call.durable else self._levels.items():
             if not missing:
                 break
             hits = {}
             for name, sealed in (await level.get(list(missing))).items():
                 if (value := missing[name].open(sealed, time.time())) is not None:
-                    found[missing.pop(name).key], hits[name] = value, sealed
-            self._lookups[asked.tenant, asked.kind, label] += len(hits)
+                    values[missing.pop(name).key], hits[name] = value, sealed
+            self._lookups[call.tenant, call.kind, label] += len(hits)
             if hits:
                 await asyncio.gather(*(other.put(hits) for other in earlier))
             earlier.append(level)
-        self._lookups[asked.tenant, asked.kind, "miss"] += len(missing)
-        return found
+        self._lookups[call.tenant, call.kind, "miss"] += len(missing)
+        return values
 
-    async def _put(self, arguments: dict[str, Any]) -> None:
-        asked, entry_of = self._understand(arguments)
-        until = time.time() + asked.ttl
-        entries = map(entry_of, asked.entries)
-        sealed = {entry.name: entry.seal(asked.entries[entry.key], until) for entry in entries}
-        if not asked.durable:
+    @handles
+    async def _write_entries(self, call: WriteCache) -> None:
+        until = time.time() + call.ttl
+        entries = self._build_entries(call, call.entries)
+        sealed = {entry.name: entry.seal(call.entries[entry.key], until) for entry in entries}
+        if not call.durable:
             await asyncio.gather(*(level.put(sealed) for level in self._levels.values()))
         elif not await self._durable.put(sealed):
-            raise refuse(503, "cache", f"no node can store the {asked.kind}; check their disks")
+            raise refuse(503, "cache", f"no node can store the {call.kind}; check their disks")
 
-    def _understand(self, arguments: dict[str, Any]) -> tuple[Question, Callable[[str], Entry]]:
-        """Durable entries do not use the mesh key: they never leave the mesh, and must survive a key rotation."""
-        try:
-            asked = msgspec.convert(arguments, Question)
-        except msgspec.ValidationError as error:
-            raise refuse(422, "cache", f"faulty plugin: {error}") from None
-        secret = b"" if asked.durable else self.host.ring.current.secret
-        return asked, partial(Entry, secret, asked.tenant, asked.kind)
+    def _build_entries(self, call: ReadCache | WriteCache, keys: Iterable[str]) -> list[Entry]:
+        """Name the entries. Durable ones do not use the mesh key: they never leave the mesh, and must survive a key
+        rotation.
+        """
+        secret = b"" if call.durable else self.host.ring.current.secret
+        return [Entry(secret, call.tenant, call.kind, key) for key in keys]
 
     async def metrics(self) -> Iterable[Metric]:
         about = "Look-ups in the cache, by the level that had the entry: memory, redis, mesh, or miss."

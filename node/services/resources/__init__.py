@@ -5,7 +5,7 @@
     permits          the requests that are open at a target, over the whole mesh
     adaptive_limit   how many permits a target gets, by its latency and errors
     allocations      permits and turns for clients of the API
-    routes, service  the HTTP operations, and the service that joins the parts
+    service          joins the parts
     status           each limit with its use
 
 Every limit is a setting, so no operation here changes a limit.

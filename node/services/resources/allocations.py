@@ -6,27 +6,72 @@ the permit survives the death of any node.
 
 import asyncio
 import contextlib
-from typing import Any
+from typing import Annotated
 
+import msgspec
+
+from collect_node.schema.cluster import Allocation
+from node.api.request import NameParam, OwningTenant
+from node.api.route import delete, put
+from node.api.signature import From
+from node.calls import Call, handles
 from node.clock import boottime
+from node.execution.plugin_calls import ReadTargetLimits, RequestPermit
 from node.execution.plugin_context import Unlimited
-from node.execution.shared_rate import SharedRate, no_limit
-from node.problems import Refused, problem, refuse
+from node.execution.shared_rate import SharedRate, no_limit, rate_name
+from node.problems import Refused, refuse
 from node.service import Host
 from node.services.resources.permits import CLIENT, SharedPermits
+from node.spec.model import Section
 
 WAIT = 3.0
 """Seconds for which a request waits. Its client must not time out meanwhile."""
 
 
+class RecordPermit(Call[None], name="permit.record"):
+    """The node of a client -> all nodes: renew this permit for `ttl` seconds."""
+
+    key: str
+    holder: str
+    ttl: float
+
+
+class AllocationBody(Section):
+    """`ttl`: how long to hold the permit. Seconds, or text such as "10m"."""
+
+    ttl: Annotated[float, msgspec.Meta(ge=1, le=86_400)] = 60.0
+
+
+def _identify_permit(key: NameParam, holder: NameParam, tenant: OwningTenant) -> Allocation:
+    """Identify the permit that the path names. Each tenant has its own keys.
+
+    Args:
+        key: The `rate_key` of the target.
+        holder: Your name for the permit.
+    """
+    return Allocation(key=rate_name(tenant, key), holder=holder, expires_in=0)
+
+
+NamedPermit = Annotated[Allocation, From(_identify_permit)]
+_PATH = "/v1/resources/{key}/permits/{holder}"
+
+
 class Allocations:
+    tag = "resources"
+
     def __init__(self, host: Host, permits: SharedPermits) -> None:
         self._host, self._permits = host, permits
         self._until: dict[tuple[str, str], float] = {}
         """(key, holder) -> when the permit expires."""
 
-    async def allocate(self, key: str, holder: str, ttl: float) -> float:
-        """Take a permit and a turn, or renew the permit. Returns its TTL in seconds. Raises Refused 404, 409 or 503."""
+    @put(_PATH, role="operator", scope="tenant", problems=(404, 409, 503))
+    async def allocate_permit(self, permit: NamedPermit, body: AllocationBody) -> Allocation:
+        """Take a permit of a target, or renew it.
+
+        Waits up to three seconds for a permit of `concurrency.KEY` and a turn of `rates.KEY`, then answers 409. If you
+        ask again within three seconds, you keep your place in the queue. If you hold the permit already, it is renewed.
+        """
+        key, holder = permit.key, permit.holder
         limited, rated = await self._limits(key)
         renews = limited and self._until.get((key, holder), 0) > boottime()
         shared = SharedRate(self._host.rpc.call_here, key, Unlimited())
@@ -38,36 +83,37 @@ class Allocations:
                     await shared.take()
         except TimeoutError:
             detail = f"{key} is at its limit; ask again, or see its use with `collect resources`"
-            raise shared.refusal or Refused(problem(409, "busy", detail), retry_after=1.0) from None
+            raise shared.refusal or refuse(409, "busy", detail, retry_after=1.0) from None
         if not limited:
-            return 0.0
-        await self._tell_all(key, holder, ttl)
-        return ttl
+            return permit
+        await self._tell_all(key, holder, body.ttl)
+        return msgspec.structs.replace(permit, expires_in=body.ttl)
 
-    async def release(self, key: str, holder: str) -> None:
-        """Raises Refused 404."""
-        await self._limits(key)
-        await self._tell_all(key, holder, 0)
-        await self._tell_keeper(key, holder, "release")
+    @delete(_PATH, role="operator", scope="tenant", problems=(404,))
+    async def release_permit(self, permit: NamedPermit) -> Allocation:
+        """Give a permit back, or give up a place in the queue."""
+        await self._limits(permit.key)
+        await self._tell_all(permit.key, permit.holder, 0)
+        await self._tell_keeper(permit.key, permit.holder, "release")
+        return permit
 
-    async def record(self, arguments: dict[str, Any]) -> None:
-        self._until[arguments["key"], arguments["holder"]] = boottime() + arguments["ttl"]
+    @handles
+    async def _record_permit(self, call: RecordPermit) -> None:
+        self._until[call.key, call.holder] = boottime() + call.ttl
 
     async def renew(self) -> None:
         self._until = {names: until for names, until in self._until.items() if until > boottime()}
         await asyncio.gather(*(self._tell_keeper(*names, "renew") for names in self._until))
 
     async def _limits(self, key: str) -> tuple[bool, bool]:
-        if not any(limits := await self._permits.limits({"key": key})):
+        if not any(limits := await self._permits.read_limits(ReadTargetLimits(key))):
             raise refuse(404, "not-found", no_limit(key))
         return limits
 
     async def _tell_all(self, key: str, holder: str, ttl: float) -> None:
         nodes = self._host.core.ownership.live()
-        await self._host.rpc.call_all(nodes, "permit.record", {"key": key, "holder": holder, "ttl": ttl})
+        await self._host.rpc.call_all(nodes, RecordPermit(key, holder, ttl))
 
     async def _tell_keeper(self, key: str, holder: str, action: str) -> None:
         with contextlib.suppress(Refused):  # renewals are repeated, and permits expire anyway
-            await self._permits.ask(
-                {"key": key, "request": CLIENT + holder, "action": action, "outcome": None}
-            )
+            await self._permits.request_permit(RequestPermit(key, CLIENT + holder, action))

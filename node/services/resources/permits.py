@@ -8,13 +8,14 @@ the open requests before it gives the first permit.
 import asyncio
 import contextlib
 import dataclasses
-from typing import Any
 
 import msgspec
 
 from collect_node.schema.spec import Count
+from node.calls import handles
 from node.clock import boottime
 from node.config.setting import Setting
+from node.execution.plugin_calls import ReadTargetLimits, RequestPermit
 from node.execution.shared_rate import RENEWAL
 from node.problems import refuse
 from node.service import Host
@@ -35,6 +36,10 @@ TARGET_CONCURRENCY: Setting[Concurrency | None] = Setting(
 )
 CLIENT = "@"
 """The id prefix of a permit held by an API client."""
+
+
+class GivePermit(RequestPermit, name="permit.give"):
+    """The node of a shard or of a client -> the node that gives the permits of the key."""
 
 
 @dataclasses.dataclass
@@ -113,31 +118,33 @@ class SharedPermits:
     def setting(self, key: str) -> Concurrency | None:
         return self._host.settings.get(TARGET_CONCURRENCY, key)
 
-    async def limits(self, arguments: dict[str, Any]) -> tuple[bool, bool]:
-        """Whether the key has a limit of concurrency, and whether it has a rate."""
-        key = arguments["key"]
-        return self.setting(key) is not None, self._host.settings.get(RATES, key) is not None
+    @handles
+    async def read_limits(self, call: ReadTargetLimits) -> tuple[bool, bool]:
+        """Return whether the key has a concurrency limit, and whether it has a rate."""
+        return self.setting(call.key) is not None, self._host.settings.get(RATES, call.key) is not None
 
-    async def ask(self, arguments: dict[str, Any]) -> Any:
-        """Claim, renew or release a permit for a shard on this node."""
-        return await self._rates.call_keeper("permit.give", arguments)
+    @handles
+    async def request_permit(self, call: RequestPermit) -> bool:
+        """Claim, renew or release a permit for a shard or a client of this node."""
+        return await self._rates.call_keeper(call.key, GivePermit(*msgspec.structs.astuple(call)))
 
-    async def give(self, arguments: dict[str, Any]) -> bool:
-        """Returns False if the caller must claim again. Raises Refused 503 without the lock."""
-        key, request, now = arguments["key"], arguments["request"], boottime()
+    @handles
+    async def give_permit(self, call: GivePermit) -> bool:
+        """Return False if the caller must claim again. Raises Refused 503 without the lock."""
+        key, request, now = call.key, call.request, boottime()
         if (setting := self.setting(key)) is None:
             return True
         if key not in self.permits:  # the lock may be free at once, long before the next renewals arrive
             alone = len(self._host.core.ownership.members) == 1
             self.permits[key] = Permits(now if alone else now + 2 * RENEWAL)
         permits, lock, given = self.permits[key], self._rates.hold(key, now), None
-        match arguments["action"]:
+        match call.action:
             case "claim":
                 given = permits.claim(request, now)
             case "renew":
                 permits.renew(request, now)
             case _:
-                permits.release(request, setting, arguments["outcome"], now)
+                permits.release(request, setting, call.outcome, now)
         if lock.until <= now:
             raise refuse(503, "no-turn", lock.trouble)
         permits.admit(setting, now)

@@ -11,12 +11,13 @@ import asyncio
 import dataclasses
 import math
 import uuid
-from typing import Any
 
 from collect_node.schema.spec import PerSecond
 from gossip.identity import NodeId
+from node.calls import Call, R, handles
 from node.clock import boottime
 from node.config.setting import Setting
+from node.execution.plugin_calls import RequestTurn
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer
 from node.service import Host
@@ -36,6 +37,10 @@ USED = 0.975
 """The share of a rate that is used. Requests arrive less evenly than their turns: see `make bench-rates`."""
 OWNER = "_rates"
 """The tenant of the locks. No real tenant has such a name."""
+
+
+class GiveTurn(RequestTurn, name="rate.give"):
+    """The node of a shard -> the node that gives the turns of the key."""
 
 
 @dataclasses.dataclass
@@ -78,9 +83,10 @@ class SharedRates:
             raise refuse(409, "no-rate", f"limits.rate_key {key!r} has no rate; {remedy}")
         return rate
 
-    async def ask(self, arguments: dict[str, Any]) -> Any:
+    @handles
+    async def request_turn(self, call: RequestTurn) -> tuple[bool, float, float]:
         """Get a turn for a shard on this node."""
-        return await self.call_keeper("rate.give", arguments)
+        return await self.call_keeper(call.key, GiveTurn(call.key, call.amount, call.rate))
 
     def _keeper(self, key: str) -> NodeId:
         ownership = self._host.core.ownership
@@ -95,20 +101,18 @@ class SharedRates:
         for turns in self.turns.values():
             turns.measure(now)
 
-    async def call_keeper(self, operation: str, arguments: dict[str, Any]) -> Any:
-        """The answer of the node that gives the turns of the key. Raises Refused."""
+    async def call_keeper(self, key: str, call: Call[R]) -> R:
+        """Call the node that gives the turns of the key. Raises Refused."""
         try:
-            return await self._host.rpc.call(
-                self._keeper(arguments["key"]), operation, arguments, timeout=AHEAD
-            )
+            return await self._host.rpc.call(self._keeper(key), call, timeout=AHEAD)
         except NoAnswer as error:
             raise refuse(503, "no-turn", str(error)) from None
 
-    async def give(self, arguments: dict[str, Any]) -> tuple[bool, float, float]:
-        """The result of `Turns.take`, and the seconds between two turns."""
-        key, now = arguments["key"], boottime()
-        rate = self.rate(key, arguments.get("rate"))
-        return (*self.hold(key, now).take(arguments["amount"], rate * USED, now), 1 / rate)
+    @handles
+    async def give_turn(self, call: GiveTurn) -> tuple[bool, float, float]:
+        """Return the result of `Turns.take`, and the seconds between two turns."""
+        now, rate = boottime(), self.rate(call.key, call.rate)
+        return (*self.hold(call.key, now).take(call.amount, rate * USED, now), 1 / rate)
 
     def hold(self, key: str, now: float) -> Turns:
         """Begin to take or renew the lock of the key, if that is due."""

@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import Iterable, Sequence
 
 from collect_node.plugin import Source
+from node.calls import find_handlers
 from node.clock import boottime
 from node.execution.shared_rate import RENEWAL, rate_name
 from node.problems import refuse
 from node.service import Host, Metric, Service
-from node.services.resources import routes
 from node.services.resources.allocations import Allocations
 from node.services.resources.limits import LIMITS, apply_limits
 from node.services.resources.permits import TARGET_CONCURRENCY, SharedPermits
@@ -18,7 +18,6 @@ from node.spec.effective import decode_spec
 
 
 class Resources(Service):
-    routes = routes.ROUTES
     settings = (*LIMITS, RATES, TARGET_CONCURRENCY)
 
     def __init__(self, host: Host) -> None:
@@ -29,17 +28,8 @@ class Resources(Service):
         self._permits = SharedPermits(host, self._rates)
         self._allocations = Allocations(host, self._permits)
         status = Status(host, self._rates, self._permits)
-        self.parts = (self._allocations, status)
-        self.calls = {
-            "resources.status": status.of_mesh,
-            "resources.use": status.of_node,
-            "rate.ask": self._rates.ask,
-            "rate.give": self._rates.give,
-            "permit.limits": self._permits.limits,
-            "permit.ask": self._permits.ask,
-            "permit.give": self._permits.give,
-            "permit.record": self._allocations.record,
-        }
+        self.route_owners = (self._allocations, status)
+        self.calls = find_handlers(self._rates, self._permits, self._allocations, status)
         self.checks = (self._check_rate_keys,)
 
     async def _check_rate_keys(self, tenant: str, specs: Sequence[bytes]) -> None:

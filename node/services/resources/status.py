@@ -1,32 +1,46 @@
 """Lists the limits of the mesh, each with its use."""
 
 from collections.abc import Iterator
-from typing import Any
-
-import msgspec
 
 from collect_node.schema.cluster import ResourceUse
+from node.api.context import Caller
+from node.api.route import get
+from node.calls import Call, handles
+from node.execution.plugin_calls import ListResources
 from node.service import Host
 from node.services.resources.limits import MEMORY, NODE_CONCURRENCY
 from node.services.resources.permits import TARGET_CONCURRENCY, Permits, SharedPermits
 from node.services.resources.rates import RATES, SharedRates, Turns
 
 
+class ListNodeResources(Call[list[ResourceUse]], name="resources.use"):
+    """Any node -> all nodes: list the limits that you enforce, with their use."""
+
+
 class Status:
+    tag = "resources"
+
     def __init__(self, host: Host, rates: SharedRates, permits: SharedPermits) -> None:
         self._host, self._rates, self._permits = host, rates, permits
 
-    async def of_mesh(self, arguments: dict[str, Any]) -> Any:
-        """A list of `ResourceUse`, as plain values. `tenant`: only its own limits; None: all."""
-        answers = await self._host.rpc.call_all(self._host.core.ownership.live(), "resources.use", {})
-        found = list(self._tenants())
-        for answer in answers.values():
-            found += msgspec.convert(answer or [], list[ResourceUse])
-        found.sort(key=lambda use: (use.scope, use.name, use.resource, use.node or ""))
-        return msgspec.to_builtins([use for use in found if arguments["tenant"] in (None, _tenant_of(use))])
+    @get("/v1/resources", role="viewer", scope="tenant")
+    async def list_resources(self, caller: Caller) -> list[ResourceUse]:
+        """List the limits, and how much of each is used.
 
-    async def of_node(self, _: dict[str, Any]) -> Any:
-        return msgspec.to_builtins([*self._node(), *self._targets()])
+        To change a limit, give its `setting` to `PUT /v1/config/{key}`. A node that does not answer is left out.
+        """
+        return await self._list_mesh_resources(ListResources(caller.tenant))
+
+    @handles
+    async def _list_mesh_resources(self, call: ListResources) -> list[ResourceUse]:
+        answers = await self._host.rpc.call_all(self._host.core.ownership.live(), ListNodeResources())
+        uses = [*self._tenants(), *(use for answer in answers.values() for use in answer or ())]
+        uses.sort(key=lambda use: (use.scope, use.name, use.resource, use.node or ""))
+        return [use for use in uses if call.tenant in (None, _tenant_of(use))]
+
+    @handles
+    async def _list_node_resources(self, _call: ListNodeResources) -> list[ResourceUse]:
+        return [*self._node(), *self._targets()]
 
     def _tenants(self) -> Iterator[ResourceUse]:
         quotas = self._host.quotas

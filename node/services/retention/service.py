@@ -1,14 +1,21 @@
-"""Applies the rules of retention every hour."""
+"""Applies the rules of retention every hour or on request, and erases records on request."""
 
 import asyncio
 from collections.abc import Iterable
+from typing import Annotated
 
+from aiohttp import web
+from msgspec import Meta
 from structlog import get_logger
 
+from collect_node.schema.tasks import DeletionReport
+from node.api.context import record_change
+from node.api.request import TenantFilter
+from node.api.route import post
 from node.service import Host, Metric, Service
-from node.services.retention import routes
 from node.services.retention.rules import RULES, RUNS
 from node.services.retention.sweep import Order, Sweeps
+from node.spec.model import Section
 from state.storage.archive import Rotten
 
 log = get_logger(__name__)
@@ -17,19 +24,63 @@ EVERY = 3600.0
 """Seconds between two sweeps. A rule for records reads all files of a sink each time."""
 
 
+Text = Annotated[str, Meta(min_length=1, max_length=1000)]
+
+
+class RetentionBody(Section):
+    """`task`: a name, an id or a pattern; absent: all tasks. `plan`: only count."""
+
+    task: Text | None = None
+    plan: bool = False
+
+
+class ErasureBody(RetentionBody, kw_only=True):
+    """The records whose `field` has one of the `values`, compared as exact text."""
+
+    field: Text
+    values: Annotated[list[Text], Meta(min_length=1, max_length=1000)]
+
+
 class Retention(Service):
-    routes = routes.ROUTES
+    tag = "retention"
     settings = (RULES, RUNS)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         self._sweeps = Sweeps(host)
-        self.parts, self.calls = (self._sweeps,), self._sweeps.operations
+        self.calls = self._sweeps.calls
         self._failed = False
         host.settings.listen(RUNS.key, self._keep_runs)
 
     def _keep_runs(self) -> None:
         self.host.core.table.keep_runs = self.host.settings.get(RUNS)
+
+    @post("/v1/retention", role="admin", scope="tenant", body_required=True)
+    async def apply_retention(
+        self, request: web.Request, tenant: TenantFilter, body: RetentionBody
+    ) -> list[DeletionReport]:
+        """Apply the retention rules now. The answer comes when that is done."""
+        return await self._sweep_mesh(request, Order(tenant=tenant, task=body.task, plan=body.plan))
+
+    @post("/v1/erasures", role="admin", scope="tenant")
+    async def erase_records(
+        self, request: web.Request, tenant: TenantFilter, body: ErasureBody
+    ) -> list[DeletionReport]:
+        """Delete records from sinks and dead letters, by the value of a field.
+
+        The answer comes when that is done. The audit log records the field and the counts, never the values.
+        """
+        order = Order(
+            tenant=tenant, task=body.task, plan=body.plan, field=body.field, values=tuple(body.values)
+        )
+        return await self._sweep_mesh(request, order)
+
+    async def _sweep_mesh(self, request: web.Request, order: Order) -> list[DeletionReport]:
+        reports = await self._sweeps.everywhere(order)
+        applied = [report for report in reports if not report.plan]
+        counts = {kind: sum(getattr(report, kind) for report in applied) for kind in self._sweeps.deleted}
+        record_change(request, None, {"field": order.field, "plan": order.plan, **counts})
+        return reports
 
     async def run(self) -> None:
         core = self.host.core

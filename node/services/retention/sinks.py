@@ -3,13 +3,13 @@
 import asyncio
 import uuid
 from contextlib import nullcontext
-from typing import Any
 
 import msgspec
 
 from collect_node.plugin import CollectError
 from collect_node.plugin.erasure import Erasure
 from gossip.identity import NodeId
+from node.calls import Call, R, handles
 from node.core.protocol.jobs import Job, JobKey, Report
 from node.core.scheduling.task import LiveTask
 from node.execution.plugin_context import TaskLocks
@@ -25,6 +25,14 @@ LONGEST = 6 * 3600.0
 LOCK_WAIT = 60.0
 
 
+class EraseRecords(Call[tuple[int, str | None]], name="erase"):
+    """Steward -> a node that could run the task. Answer: the number of erased records, and why some may be left."""
+
+    tenant: str
+    spec: bytes
+    erasure: Erasure
+
+
 class SinkErasures:
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -35,30 +43,24 @@ class SinkErasures:
         able = [node for node, reasons in core.steward.leasing.refusals(task.needs).items() if not reasons]
         if not able:
             return 0, "no node has the roots, secrets and plugins of the task"
-        arguments = {
-            "tenant": task.tenant,
-            "spec": task.effective.raw,
-            "erasure": msgspec.to_builtins(erasure),
-        }
+        call = EraseRecords(task.tenant, task.effective.raw, erasure)
         try:
-            count, problem = await long_call(
-                self._host, core.me if core.me in able else able[0], "erase", arguments
-            )
+            return await long_call(self._host, core.me if core.me in able else able[0], call)
         except (NoAnswer, Refused) as error:
             return 0, str(error)
-        return count, problem
 
-    async def here(self, arguments: dict[str, Any]) -> tuple[int, str | None]:
-        erasure, tenant = msgspec.convert(arguments["erasure"], Erasure), arguments["tenant"]
-        locks = TaskLocks(self._host.locks.answer, tenant, lambda: "an erasure")
+    @handles
+    async def _erase_records(self, call: EraseRecords) -> tuple[int, str | None]:
+        erasure, tenant = call.erasure, call.tenant
+        locks = TaskLocks(self._host.rpc.call_here, tenant, lambda: "an erasure")
         count, problems = 0, []
-        for index, table in enumerate(decode_spec(arguments["spec"]).sink):
+        for index, table in enumerate(decode_spec(call.spec).sink):
             job = Job(
                 key=JobKey(erasure.task, uuid.uuid4().hex, "erase"),
                 tenant=tenant,
-                spec=arguments["spec"],
+                spec=call.spec,
                 token=NO_TOKEN,
-                notes={"sink": index, "erasure": arguments["erasure"]},
+                notes={"sink": index, "erasure": msgspec.to_builtins(erasure)},
             )
             try:
                 # If two erasures rewrote one file at once, the later would restore what the earlier erased.
@@ -84,11 +86,11 @@ class SinkErasures:
         return report
 
 
-async def long_call(host: Host, node: NodeId, operation: str, arguments: dict[str, Any]) -> Any:
+async def long_call(host: Host, node: NodeId, call: Call[R]) -> R:
     """Call the node, and wait as long as it is alive. Raises NoAnswer, Refused."""
     ownership = host.core.ownership
     member = ownership.members[node]
-    answer = asyncio.create_task(host.rpc.call(node, operation, arguments, timeout=LONGEST))
+    answer = asyncio.create_task(host.rpc.call(node, call, timeout=LONGEST))
     try:
         while not (await asyncio.wait([answer], timeout=1.0))[0]:
             if node not in ownership.live() or ownership.members[node].boot != member.boot:

@@ -6,7 +6,6 @@ import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from fnmatch import fnmatchcase
-from typing import Any
 
 import msgspec
 from structlog import get_logger
@@ -17,6 +16,7 @@ from collect_node.plugin.exact_json import text_of
 from collect_node.schema.tasks import DeletionReport
 from gossip.identity import NodeId
 from gossip.member import State
+from node.calls import Call, ExpireAuditEntries, find_handlers, handles
 from node.clock import wall_ms
 from node.core import user_facts
 from node.core.counts import batch_end
@@ -30,7 +30,6 @@ from node.services.retention.rules import RULES, Rule, rule_of
 from node.services.retention.sinks import SinkErasures, long_call
 from sharding.ids import TaskId, parse
 from sharding.slots import slot_in
-from state import pieces
 from state.facts import Letter
 from state.storage.archive import Rotten
 
@@ -54,13 +53,20 @@ class Order(msgspec.Struct, kw_only=True):
         return self.tenant in (None, tenant) and any(fnmatchcase(one, self.task or "*") for one in known)
 
 
+class SweepSlots(Call[list[DeletionReport]], name="sweep"):
+    """Any node -> a steward: carry out the order in these slots."""
+
+    slots: list[int]
+    order: Order
+
+
 class Sweeps:
     """`deleted`: kind of item -> how many this node has deleted."""
 
     def __init__(self, host: Host) -> None:
         self._host, self._core, self._compactor = host, host.core, host.driver.compactor
         self._sinks = SinkErasures(host)
-        self.operations = {"sweep": self._asked, "erase": self._sinks.here}
+        self.calls = find_handlers(self, self._sinks)
         self.deleted = Counter(tasks=0, runs=0, records=0, dead_letters=0, audit=0)
 
     async def everywhere(self, order: Order) -> list[DeletionReport]:
@@ -92,9 +98,9 @@ class Sweeps:
 
     async def _expire(self, node: NodeId, since_ms: int, done: DeletionReport) -> None:
         name = self._core.ownership.members[node].meta.name
-        arguments = {"tenant": done.tenant, "before": instant(since_ms), "plan": done.plan}
         try:
-            count = await long_call(self._host, node, "audit-expire", arguments)
+            call = ExpireAuditEntries(done.tenant or "", instant(since_ms), done.plan)
+            count = await long_call(self._host, node, call)
         except (NoAnswer, Refused) as error:
             done.problem = f"the audit log of node {name} was left out: {error}"
             return
@@ -107,16 +113,13 @@ class Sweeps:
         if node is None:
             return [DeletionReport(problem="some tasks have no steward now; repeat the command later")]
         try:
-            answer = await long_call(
-                self._host, node, "sweep", {"slots": slots, "order": msgspec.to_builtins(order)}
-            )
+            return await long_call(self._host, node, SweepSlots(slots, order))
         except (NoAnswer, Refused) as error:
             return [DeletionReport(problem=str(error))]
-        return msgspec.convert(answer, list[DeletionReport])
 
-    async def _asked(self, arguments: dict[str, Any]) -> Any:
-        order = msgspec.convert(arguments["order"], Order)
-        return msgspec.to_builtins([one async for one in self.here(arguments["slots"], order)])
+    @handles
+    async def _sweep_slots(self, call: SweepSlots) -> list[DeletionReport]:
+        return [report async for report in self.here(call.slots, call.order)]
 
     async def here(self, slots: list[int], order: Order) -> AsyncIterator[DeletionReport]:
         """Yields a result for each batch with findings. If the order names tasks, every matching batch has one."""
@@ -192,8 +195,6 @@ class Sweeps:
     async def _runs(self, task: TaskId, since_ms: int, done: DeletionReport) -> None:
         reader = TaskReader(self._core, task, wall_ms(), self._compactor.read(task.slot, task.batch))
         names = pruning.ended_before(reader.work, since_ms)
-        if names and self._core.protocol < pieces.SINCE:
-            raise refuse(409, "protocol", "old runs stay until all nodes are upgraded")
         if names and not done.plan:
             facts = pruning.summary_facts(reader.work, names, self._core.writer)
             self._compactor.unarchive(reader.id.slot, reader.id.batch)

@@ -1,14 +1,13 @@
 """Writes the dead letters of a shard into the ledger of its task, before the shard commits."""
 
 import uuid
-from typing import Any
 
-import msgspec
-
+from node.calls import Call, handles
 from node.clock import wall_ms
-from node.core.protocol.jobs import DeadLetter, JobKey
+from node.core.protocol.jobs import JobKey
 from node.core.scheduling.dead_letters import in_facts, letters_from
 from node.core.task_view import TaskReader
+from node.execution.plugin_calls import StoreDeadLetters
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer, Routes
 from node.service import Host
@@ -22,49 +21,49 @@ PATIENCE = 10.0
 """Seconds to wait for one replica to answer."""
 
 
+class WriteDeadLetters(Call[None], name="letters.write"):
+    """The node of a shard -> a replica. Answered when the dead letters are as durable as a submit."""
+
+    job: JobKey
+    node: str
+    token: Token
+    letters: list[Letter]
+
+
 class LetterWrites:
     """Any replica may write dead letters, so a shard does not wait for the successor of a dead steward."""
 
     def __init__(self, host: Host) -> None:
         self._host, self._routes = host, Routes(host.core)
         self._reads = TaskReads(host.core, host.driver.compactor)
-        self.operations = {"letters.store": self._store, "letters.write": self._write}
 
-    async def _store(self, arguments: dict[str, Any]) -> bool:
-        """A shard -> its node. False: a replica runs an older version, which takes dead letters only from reports."""
-        found = msgspec.convert(arguments["letters"], list[DeadLetter])
-        job = msgspec.convert(arguments["job"], JobKey)
-        lease = {"job": job, "node": self._host.core.me, "token": arguments["token"]}
-        for some in in_facts(letters_from(arguments["origin"], found, arguments["attempt"], wall_ms())):
-            if not await self._send({**lease, "letters": some}):
-                return False
-        return True
+    @handles
+    async def _store_letters(self, call: StoreDeadLetters) -> None:
+        for letters in in_facts(letters_from(call.origin, call.letters, call.attempt, wall_ms())):
+            await self._send(WriteDeadLetters(call.job, self._host.core.me, call.token, letters))
 
-    async def _send(self, arguments: dict[str, Any]) -> bool:
-        task, reason = parse(arguments["job"].task), "no replica of the task is alive"
+    async def _send(self, call: WriteDeadLetters) -> None:
+        """Try one replica after the other. Raises Refused."""
+        task, reason = parse(call.job.task), "no replica of the task is alive"
         assert task is not None
         for node in self._routes.replicas(task.slot):
             try:
-                await self._host.rpc.call(node, "letters.write", arguments, timeout=PATIENCE)
+                return await self._host.rpc.call(node, call, timeout=PATIENCE)
             except (NoAnswer, Refused) as error:
-                if isinstance(error, Refused) and error.problem.status == 501:
-                    return False
                 if isinstance(error, Refused) and error.problem.status == 409:
                     raise  # the next replica may be out of date, and accept the dead letters
                 reason = str(error)
-            else:
-                return True
         raise refuse(503, "unavailable", reason)
 
-    async def _write(self, arguments: dict[str, Any]) -> None:
-        """The node of a shard -> a replica. Answered when the dead letters are as durable as a submit."""
-        job, token = msgspec.convert(arguments["job"], JobKey), msgspec.convert(arguments["token"], Token)
+    @handles
+    async def _write_letters(self, call: WriteDeadLetters) -> None:
+        job = call.job
         reader, run = self._reads.reader(job.task), job.run
         if reader.work.finished(run):
             raise refuse(409, "ended", f"the run {run} has ended")
-        if lease_is_lost(reader, job, node=arguments["node"], token=token):
+        if lease_is_lost(reader, job, node=call.node, token=call.token):
             raise refuse(409, "ended", f"the lease of shard {job.shard} has ended")
-        await self._record(reader, run, msgspec.convert(arguments["letters"], list[Letter]))
+        await self._record(reader, run, call.letters)
 
     async def _record(self, reader: TaskReader, run: str, letters: list[Letter]) -> None:
         (slot, batch, place), driver = reader.id, self._host.driver

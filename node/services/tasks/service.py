@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from collect_node.schema.spec import Retry
+from node.calls import find_handlers
 from node.config.setting import Setting
 from node.problems import Refused, problem
 from node.service import Host, Metric, Service
@@ -41,7 +42,7 @@ class Tasks(Service):
         self.calls = {
             **self._router.operations(),
             **history.operations,
-            **LetterWrites(host).operations,
+            **find_handlers(LetterWrites(host)),
             "create": self._create,
             "try": trials.run,
         }

@@ -9,7 +9,7 @@ import pytest
 
 from node.cli.app import run
 from node.cli.failures import FAILED, OK, USAGE
-from node.execution.plugin_settings import PluginSettings
+from node.execution.plugin_calls import PluginSettings
 from tests.node.running import RunningNode
 from tests.node.transport.kit import until
 

@@ -7,6 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from collect_node.plugin import Retryable
+from gossip.identity import NodeId
+from node.calls import Ask, find_handlers
 from node.clock import boottime
 from node.core.protocol.jobs import Report
 from node.execution.plugin_context import TaskLocks
@@ -14,11 +16,13 @@ from node.execution.roots import FolderRoots
 from node.execution.runner import Runner
 from node.execution.secrets import Secrets
 from node.problems import Refused
+from node.runtime.locks import Locks
 from plugins.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import registry
 from tests.node.runtime.alone import lone_locks
 from tests.node.transport.kit import until
+from tests.node.wire import Wire
 
 
 @pytest.fixture(autouse=True)
@@ -27,6 +31,10 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Mock:
     made = Mock(return_value=boottime())
     monkeypatch.setattr("time.clock_gettime", made)
     return made
+
+
+def ask_of(locks: Locks) -> Ask:
+    return Wire().join(NodeId("a" * 16), find_handlers(locks)).call_here
 
 
 async def test_one_holder_and_tokens_that_grow(tmp_path: Path) -> None:
@@ -82,8 +90,8 @@ async def test_a_plugin_holds_a_lock_while_its_block_runs(
         Mock(wraps=asyncio, sleep=sleep, CancelledError=asyncio.CancelledError),
     )
     async with lone_locks(tmp_path) as locks:
-        mine = TaskLocks(locks.answer, "t", lambda: "task 1")
-        others = TaskLocks(locks.answer, "t", lambda: "task 2")
+        mine = TaskLocks(ask_of(locks), "t", lambda: "task 1")
+        others = TaskLocks(ask_of(locks), "t", lambda: "task 2")
         async with mine.hold("x", ttl=1) as lock:
             await asyncio.wait_for(over.wait(), 20)  # it is renewed meanwhile
             lock.check()
@@ -100,7 +108,7 @@ async def test_a_plugin_holds_a_lock_while_its_block_runs(
 
 async def test_a_plugin_learns_that_its_lock_is_lost(tmp_path: Path) -> None:
     async with lone_locks(tmp_path) as locks:
-        mine = TaskLocks(locks.answer, "t", lambda: "task 1")
+        mine = TaskLocks(ask_of(locks), "t", lambda: "task 1")
         with pytest.raises(Retryable) as caught:  # noqa: PT012 -- the end of the block raises
             async with mine.hold("x", ttl=1) as lock:
                 await locks.release("t", "x", token=lock.number)
@@ -123,7 +131,7 @@ async def test_locks_reach_plugins_on_the_loop_and_in_workers(tmp_path: Path, so
         runner = Runner(
             registry=registry(), roots=FolderRoots({"default": tmp_path}), secrets=Secrets(tmp_path),
             network=NetworkRules(), on_report=hear, log=lambda *_, **__: None, workers=1,
-            worker_registry="tests.node.execution.samples:registry", locks=locks.answer,
+            worker_registry="tests.node.execution.samples:registry", ask=ask_of(locks),
         )  # fmt: skip
         await runner.start()
         runner.submit(job({"plugin": source, "total": 3}, {"plugin": "file", "path": "out.json"}))

@@ -396,10 +396,8 @@ async def test_dead_letters_are_stored_before_the_commit(tmp_path: Path) -> None
     """Otherwise a crash between the two would lose the record without a trace."""
     seen = []
 
-    async def ask(_: str, arguments: dict[str, Any]) -> bool:
-        seen.append(
-            ([letter.position for letter in arguments["letters"]], warehouse.execute("SELECT * FROM t"))
-        )
+    async def ask(call: Any) -> Any:
+        seen.append(([letter.position for letter in call.letters], warehouse.execute("SELECT * FROM t")))
         return True
 
     class WithLedger(Warehouse):

@@ -50,7 +50,7 @@ class CountingRpc(Rpc):
         super().__init__(me, mesh.wire.sender(me))
         self._mesh = mesh
 
-    async def call(self, to: NodeId, operation: str, arguments: dict[str, Any], *, timeout: float) -> Any:  # noqa: ASYNC109  # type: ignore[override]
+    async def call(self, to: NodeId, operation: str, arguments: dict[str, Any], *, timeout: float) -> Any:  # type: ignore[override]  # noqa: ASYNC109
         assert timeout > module.PATIENCE, "the other node may hold the question for so long"
         self._mesh.questions += 1
         return await super().call(to, operation, arguments, timeout=timeout)

@@ -13,7 +13,7 @@ from typing import Any
 import yaml
 
 from collect_node import Client
-from node.execution.cache import TenantCache
+from node.execution.plugin_calls import TenantCache
 from node.services.metrics.exposition import MOST
 from tests.docs.blocks import DOCS, blocks
 from tests.node.running import RunningNode, over, ready

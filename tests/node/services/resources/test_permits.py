@@ -196,7 +196,7 @@ async def test_the_limit_falls_when_a_real_target_answers_503(
 
 
 async def test_a_permit_leaves_no_task_to_the_garbage_collector() -> None:
-    async def ask(*_: Any) -> tuple[bool, bool]:
+    async def ask(*_: Any) -> Any:
         return True, False
 
     before = asyncio.all_tasks()

@@ -30,7 +30,7 @@ async def test_a_missed_turn_is_not_used(monkeypatch: pytest.MonkeyPatch) -> Non
     clock, delays = [0.0], [0.001, 5.0, 0.001]
     monkeypatch.setattr("node.execution.shared_rate.boottime", lambda: clock[0])
 
-    async def ask(*_: Any) -> tuple[bool, float, float]:
+    async def ask(*_: Any) -> Any:
         clock[0] += delays.pop()
         return True, 0, 0.02
 

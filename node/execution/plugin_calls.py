@@ -1,0 +1,182 @@
+"""The calls that plugins make to their node, from the node's event loop or from a worker. No other call is let through.
+
+Also has the cache and the settings as a plugin sees them, which are thin wrappers of their calls.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import Retryable
+from collect_node.schema.cluster import Lock, ResourceUse
+from node.calls import Ask, Call, R, decode_call
+from node.core.protocol.jobs import DeadLetter, JobKey
+from node.problems import Refused
+from sharding.ownership import Token
+from state.portions import in_portions
+
+MAX_CACHE_BYTES = 3 << 20
+"""Maximum bytes of one value, and of all values in one request. Twice this still fits in a message between nodes."""
+WATCH_INTERVAL = 0.5
+"""Seconds between two checks of a watched setting."""
+
+
+class AcquireLock(Call[Lock], name="lock.acquire"):
+    """Take a named lock. Repeating the call with the same `key` succeeds again."""
+
+    tenant: str
+    name: str
+    holder: str
+    ttl: float
+    key: str
+
+
+class RenewLock(Call[Lock], name="lock.renew"):
+    """Hold a lock for `ttl` seconds from now."""
+
+    tenant: str
+    name: str
+    holder: str
+    ttl: float
+    token: int
+
+
+class ReleaseLock(Call[Lock], name="lock.release"):
+    """Release a lock that is held under this fencing token."""
+
+    tenant: str
+    name: str
+    token: int
+
+
+class ReadCache(Call[dict[str, bytes]], name="cache.get"):
+    """See `collect_node.plugin.Cache.get`."""
+
+    tenant: str
+    kind: str
+    durable: bool
+    keys: list[str]
+
+
+class WriteCache(Call[None], name="cache.put"):
+    """See `collect_node.plugin.Cache.put`."""
+
+    tenant: str
+    kind: str
+    durable: bool
+    entries: dict[str, bytes]
+    ttl: float
+
+
+class ReadTargetLimits(Call[tuple[bool, bool]], name="permit.limits"):
+    """Ask whether a rate key has a concurrency limit, and whether it has a rate."""
+
+    key: str
+
+
+class RequestPermit(Call[bool], name="permit.ask"):
+    """Claim, renew or release the permit with the id `request`. Answer: False if the caller must claim again.
+
+    `outcome`: for a release, the request's duration in seconds and whether the target was overloaded.
+    """
+
+    key: str
+    request: str
+    action: str
+    outcome: tuple[float, bool] | None = None
+
+
+class RequestTurn(Call[tuple[bool, float, float]], name="rate.ask"):
+    """Ask for a turn to send `amount` requests. `rate`: the task's rate, used if the settings have none for the key.
+
+    Answer: whether a turn was given, the seconds until it or until the next try, and the seconds between two turns.
+    """
+
+    key: str
+    amount: float
+    rate: float | None = None
+
+
+class ListResources(Call[list[ResourceUse]], name="resources.status"):
+    """List the limits of a tenant with their use; of the whole mesh if `tenant` is None."""
+
+    tenant: str | None
+
+
+class StoreDeadLetters(Call[None], name="letters.store"):
+    """Write the dead letters of a shard to its task's ledger. `origin`: the run from which their ids derive."""
+
+    job: JobKey
+    token: Token
+    origin: str
+    attempt: int
+    letters: Sequence[DeadLetter]
+
+
+class RaiseAlert(Call[None], name="alert-raise"):
+    """Raise an alert about a task. `task`: its id."""
+
+    tenant: str
+    task: str
+    name: str | None
+    text: str
+    critical: bool
+
+
+class ReadPluginSetting(Call[bytes], name="settings-plugin"):
+    """Read the setting `plugins.NAME`. Answer: its value as JSON."""
+
+    name: str
+
+
+PLUGIN_CALLS = {
+    value.wire_name: value
+    for value in vars().values()
+    if isinstance(value, type) and issubclass(value, Call) and value.wire_name
+}
+"""All calls above, by their wire names."""
+
+
+class TenantCache(msgspec.Struct, frozen=True):
+    """See `collect_node.plugin.Cache`. `node.services.cache` answers its calls."""
+
+    ask: Ask
+    tenant: str
+
+    async def get(self, kind: str, keys: Sequence[str], *, durable: bool = False) -> dict[str, bytes]:
+        return await self._send(ReadCache(self.tenant, kind, durable, list(keys)), durable=durable) or {}
+
+    async def put(
+        self, kind: str, entries: Mapping[str, bytes], *, ttl: float, durable: bool = False
+    ) -> None:
+        fitting = [entry for entry in entries.items() if len(entry[1]) <= MAX_CACHE_BYTES]
+        for chunk in in_portions(fitting, lambda entry: len(entry[1]), MAX_CACHE_BYTES):
+            await self._send(WriteCache(self.tenant, kind, durable, dict(chunk), ttl), durable=durable)
+
+    async def _send(self, call: Call[R], *, durable: bool) -> R | None:
+        """Check the plugin's values and send the call. A refusal counts as a miss, unless the entries are durable."""
+        try:
+            return await self.ask(decode_call(type(call), msgspec.structs.asdict(call)))
+        except Refused as refused:
+            if durable:
+                raise Retryable(str(refused), code="cache") from None
+            return None
+
+
+class PluginSettings(msgspec.Struct, frozen=True):
+    """See `collect_node.plugin.Settings`."""
+
+    ask: Ask
+    plugin: str
+
+    async def get(self, name: str) -> Any:
+        return msgspec.json.decode(await self.ask(ReadPluginSetting(f"{self.plugin}.{name}")))
+
+    async def watch(self, name: str) -> AsyncIterator[Any]:
+        known = object()
+        while True:
+            if (value := await self.get(name)) != known:
+                yield (known := value)
+            await asyncio.sleep(WATCH_INTERVAL)
