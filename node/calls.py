@@ -25,6 +25,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, cast, 
 
 import msgspec
 
+from collect_node.schema.cluster import Concern, TaskLag
 from collect_node.schema.tasks import Finding, Task
 from node.problems import refuse
 
@@ -155,3 +156,13 @@ class VerifyMirror(Call[MirrorFindings], name="verify-store"):
     store: str
     after: int
     repair: bool
+
+
+class ListConcerns(Call[list[Concern]], name="concerns"):
+    """Alerts -> cluster: list what is wrong with members and copies."""
+
+
+class ListLaggingTasks(Call[list[TaskLag]], name="behind"):
+    """Cluster -> alerts: list the tasks of this node that are furthest behind. `tenant`: None for all tenants."""
+
+    tenant: str | None

@@ -1,6 +1,6 @@
 """Defines `Service`, one capability of a node, and `Host`, the parts of the node that a service can use.
 
-To add a capability, make a folder in `node/services`, write a subclass of `Service` there, and add it to `SERVICES` in
+To add a capability, write a subclass of `Service` in a module or folder of `node/services`, and add it to `SERVICES` in
 `node/services/__init__.py`. Services do not import each other. They interact through the host's events, calls between
 nodes, and the attributes of `Service`.
 """
@@ -15,34 +15,42 @@ from typing import Any, ClassVar, Literal, NamedTuple, TypeVar, cast
 from structlog import get_logger
 
 from collect_node.schema.cluster import Concern
+from gossip.identity import NodeId
+from gossip.member import State
 from node.api.app import Guard, Witness
 from node.api.route import Route, find_routes
 from node.calls import find_handlers
+from node.calls import Call
 from node.config.config import Config
 from node.config.setting import Setting
 from node.core.machine import Core
 from node.core.protocol.jobs import Job, Report
+from node.core.protocol.messages import NodeFacts
+from node.core.scheduling.run_counters import RunCounters
 from node.execution.memory import MemoryLimits
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
 from node.membership.membership import Membership
-from node.runtime.calls import Operation, Rpc
+from node.problems import Refused
+from node.runtime.calls import NoAnswer, Operation, Rpc
 from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
 from node.runtime.health import NodeHealth
 from node.runtime.locks import Locks
 from node.runtime.quotas import Quotas
 from node.runtime.settings import MeshSettings
+from node.runtime.sharing import keep
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import AccessTokens
 from node.security.keyring import KeyRing
 from node.security.roster import Roster
-from node.security.shared_records import Commons
+from node.security.shared_records import Commons, R
 from plugins.net import NetworkRules
 from plugins.registry import Registry
 
 log = get_logger(__name__)
 
+T = TypeVar("T")
 C = TypeVar("C", bound=Commons[Any])
 
 CANCEL_AGAIN = 15.0  # seconds that a cancelled coroutine has to clean up
@@ -105,6 +113,41 @@ class Host:
     @property
     def rpc(self) -> Rpc:
         return self.driver.rpc
+
+    @property
+    def run_counters(self) -> RunCounters:
+        """The runs, records and bytes that this node has counted as a steward since it started."""
+        return self.core.steward.results.counters
+
+    @property
+    def node_facts(self) -> Mapping[NodeId, NodeFacts]:
+        """What each node last reported about itself: its plugins, secrets and roots."""
+        return self.core.steward.leasing.facts
+
+    async def ask_live_nodes(self, call: Call[T]) -> dict[NodeId, T | None]:
+        """Send a call to all live nodes. The answer is None for a node that refuses, or takes more than a second."""
+        return await self.rpc.call_all(self.core.ownership.live(), call)
+
+    async def collect_outcomes(self, call: Call[T], *, within: float) -> list[tuple[str, T | Exception]]:
+        """Send a call to all live nodes, and list each node's name with its answer or error. Names may repeat."""
+
+        async def ask(node: NodeId) -> tuple[str, T | Exception]:
+            name = self.core.ownership.members[node].meta.name
+            try:
+                return name, await self.rpc.call(node, call, timeout=within)
+            except (NoAnswer, Refused) as error:
+                return name, error
+
+        return await asyncio.gather(*map(ask, sorted(self.core.ownership.live())))
+
+    def list_dead_nodes(self) -> list[str]:
+        """List the names of the members that are dead."""
+        members = self.core.ownership.members.values()
+        return [member.meta.name for member in members if member.state is State.DEAD]
+
+    async def share_records(self, commons: Commons[R], *records: R) -> None:
+        """Change records on all live members and save them here. Raises Refused if the node stops or cannot write."""
+        await keep(self.membership, lambda enrollment: enrollment.share(commons, *records))
 
     def shared(self, kind: type[C]) -> C:
         """The records of a kind that a service names in `commons`."""

@@ -253,11 +253,5 @@ class RetryBody(Section):
     dead_letters: bool = False
 
 
-class DrainBody(Section):
-    """`cancel`: stop draining the node."""
-
-    cancel: bool = False
-
-
 class Nothing(Section):
     """An empty body."""

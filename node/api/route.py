@@ -41,7 +41,8 @@ class RouteOptions(TypedDict, total=False):
         status: The status of a successful answer; by default 200.
         answers: Status -> type of the answer, if the return type does not say it.
         answer_media: The media types of the answer. With NDJSON among them, a list is sent as lines on request.
-        body: The type of a body that the method reads from the request itself.
+        body: The type of a body that the method reads from the request itself. A POST, PUT or PATCH without a body
+            accepts only an empty table; give None to leave that out of /openapi.json.
         body_required: By default, a body is described as required unless all its fields have defaults.
         media: The media types of the body.
         name: The operation's id, if it is not the method's name.
@@ -139,7 +140,7 @@ get, post, put, patch, delete = map(_bind_method, ("GET", "POST", "PUT", "PATCH"
 def _build_route(method: str, path: str, function: Endpoint, options: RouteOptions) -> Route:
     signature = RequestSignature(function, [name for name, _ in PATH_VARIABLE.findall(path)])
     parsed_body = signature.body
-    if parsed_body is None and method in BODIED and "body" not in options:
+    if parsed_body is None and method in BODIED and options.get("body") is None:
         parsed_body = Nothing
     body = options.get("body", parsed_body)
     fields: dict[str, Any] = {

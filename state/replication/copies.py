@@ -13,7 +13,8 @@ here.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import NamedTuple
+
+import msgspec
 
 from gossip.identity import NodeId
 from sharding.ownership import Ownership
@@ -34,7 +35,7 @@ MAX_ASKED = 512
 Heads = Mapping[Writer, int]
 
 
-class MissingCopies(NamedTuple):
+class MissingCopies(msgspec.Struct, frozen=True):
     """Slots with data that have too few copies. Counts only slots of which this node is the first live replica.
 
     slots: how many there are.

@@ -17,7 +17,7 @@ import psutil
 from aiohttp import ClientSession
 
 from collect_node import Client
-from node.services.metrics.tasks import MOST
+from node.services.metrics.service import MAX_TASKS
 from tests.bench.rates import nodes, run_tasks
 from tests.node.services.tenants.conftest import YEARLY
 
@@ -30,7 +30,7 @@ import sys
 from time import thread_time
 from node.core.scheduling.run_counters import RunCounters
 from node.execution.plugin_context import Tally
-from node.services.throughput.recorder import Recorder
+from node.services.throughput import ThroughputService
 
 spent = {"seconds": 0.0}
 if "node.execution.worker" not in sys.orig_argv:
@@ -43,7 +43,7 @@ def timed(function):
         spent["seconds"] = before + thread_time() - began
     return call
 
-for kind, name in (RunCounters, "add_bulk"), (RunCounters, "add_progress"), (Tally, "add"), (Recorder, "record"):
+for kind, name in (RunCounters, "add_bulk"), (RunCounters, "add_progress"), (Tally, "add"), (ThroughputService, "record"):
     setattr(kind, name, timed(getattr(kind, name)))
 """
 """The node tells the time in its counters as the count of a plugin."""
@@ -65,7 +65,7 @@ async def _cpu(node: psutil.Process, work: Awaitable[object]) -> float:
 
 
 async def _run_named(client: Client) -> None:
-    for number in range(MOST):
+    for number in range(MAX_TASKS):
         await client.control_task((await client.submit_task({**YEARLY, "name": f"t{number}"})).id, "run")
 
 

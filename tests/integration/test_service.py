@@ -5,19 +5,15 @@ import math
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
-from aiohttp import web
 
 from collect_node import Client, ProblemError
-from node.api.request import check_parameters
-from node.api.response import json_answer
-from node.api.route import Route, part
+from node.api.route import get
 from node.app import App
+from node.calls import Call, find_handlers, handles
 from node.problems import refuse
-from node.runtime.sharing import keep
 from node.security.shared_records import Commons
 from node.service import Host, Service
 from node.services import SERVICES
@@ -26,9 +22,8 @@ from tests.node.running import local_config, ready, token_of
 from tests.node.transport.kit import until
 
 
-async def read_notes(request: web.Request) -> web.Response:
-    check_parameters(request)
-    return json_answer(await part(request, Notes).everywhere())
+class ReadNote(Call[str], name="note"):
+    """Any node -> all nodes: send the note."""
 
 
 class Author(msgspec.Struct, frozen=True):
@@ -54,29 +49,21 @@ class Notes(Service):
     """Each node keeps a note. Any node shows the notes of all."""
 
     commons = (Authors,)
-    routes = (
-        Route(
-            method="GET",
-            path="/v1/notes",
-            handler=read_notes,
-            name="read_notes",
-            about="The notes of all nodes.",
-            tag="notes",
-            answers={200: list[str]},
-        ),
-    )
+    tag = "notes"
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
-        self.parts = (self,)
-        self.calls = {"note": self._note}
+        self.calls = find_handlers(self)
         self.checks = (self._check,)
 
-    async def everywhere(self) -> list[str]:
-        notes = await self.host.rpc.call_all(self.host.core.ownership.live(), "note", {})
-        return sorted(notes.values())
+    @get("/v1/notes", role="viewer")
+    async def list_notes(self) -> list[str]:
+        """List the notes of all nodes."""
+        notes = await self.host.ask_live_nodes(ReadNote())
+        return sorted(filter(None, notes.values()))
 
-    async def _note(self, _: dict[str, Any]) -> str:
+    @handles
+    async def _read_note(self, _: ReadNote) -> str:
         return f"this is node {self.host.config.node.name}"
 
     async def _check(self, _tenant: str, specs: Sequence[bytes]) -> None:
@@ -85,7 +72,7 @@ class Notes(Service):
 
     async def run(self) -> None:
         me = Author(self.host.config.node.name.encode())
-        await keep(self.host.membership, lambda enrollment: enrollment.share(self.host.shared(Authors), me))
+        await self.host.share_records(self.host.shared(Authors), me)
 
     def warnings(self) -> Iterable[str]:
         return [f"notes are an example with {len(self.host.shared(Authors).all(0))} authors"]

@@ -11,7 +11,7 @@ from typing import Literal
 import pytest
 
 from collect_node import Client
-from node.services.page.routes import FILES
+from node.services.page.service import FILES
 from tests.node.services.alerts.inbox import configure, listening
 from tests.node.services.tenants.conftest import create
 from tests.page.browser import BROWSER, Tab, chromium, new_tab

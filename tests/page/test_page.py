@@ -12,7 +12,7 @@ from aiohttp import ClientSession
 
 from collect_node import Client
 from node.cli.app import run
-from node.services.page.routes import FILES, POLICY
+from node.services.page.service import FILES, POLICY
 from tests.node.running import RunningNode, over, ready
 from tests.node.services.tenants.conftest import YEARLY, create
 from tests.page.browser import BROWSER, Tab, chromium, new_tab

@@ -1,13 +1,18 @@
-"""Controls access to the API with access tokens and roles."""
+"""/v1/login: sign in with OpenID Connect. The service also tells other members when access tokens were last used."""
 
 import asyncio
+from typing import Annotated
 
+from aiohttp import web
 from structlog import get_logger
 
+from collect_node.schema.access import CreatedAccessToken, LoginCode, LoginOffer, LoginStart
+from collect_node.schema.tasks import Problem
+from node.api.context import CALLER, Caller
+from node.api.route import get, post
+from node.api.signature import Param
 from node.problems import Refused
-from node.runtime.sharing import keep
 from node.service import Host, Service
-from node.services.access import login_routes, routes
 from node.services.access.oidc import PROVIDER, Oidc
 from node.services.access.tokens import Tokens
 
@@ -18,22 +23,42 @@ log = get_logger(__name__)
 
 
 class Access(Service):
-    routes = (*routes.ROUTES, *login_routes.ROUTES)
+    tag = "access"
     settings = (PROVIDER,)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
-        self.parts = (
-            Tokens(host.access, host.membership, host.quotas),
-            Oidc(host.settings, host.config.network.ca_file),
-        )
+        self._tokens, self._oidc = Tokens(host), Oidc(host.settings, host.config.network.ca_file)
+        self.route_owners = (self._tokens,)
 
     async def run(self) -> None:
-        held, membership = self.host.access, self.host.membership
         while True:
             await asyncio.sleep(EVERY)
-            if used := held.unheard():
+            if used := self.host.access.unheard():
                 try:
-                    await keep(membership, lambda enrollment, used=used: enrollment.share(held, *used))  # type: ignore[misc]
+                    await self.host.share_records(self.host.access, *used)
                 except Refused as refused:
                     log.warning("the last use of access tokens was not saved", error=str(refused))
+
+    @get("/v1/login", open=True, answers={200: LoginOffer, 400: Problem})
+    async def read_login(self) -> LoginOffer:
+        """Get the ways in which people can sign in."""
+        return LoginOffer(self.host.settings.get(PROVIDER) is not None)
+
+    @get("/v1/login/start", open=True, problems=(404, 502))
+    async def start_login(self, redirect_uri: Annotated[str, Param(required=True)] = "") -> LoginStart:
+        """Get the URL at which a browser signs in.
+
+        Args:
+            redirect_uri: Where the provider sends the browser afterwards.
+        """
+        return await self._oidc.begin(redirect_uri)
+
+    @post("/v1/login", name="login", open=True, status=201, problems=(404, 409, 502, 503))
+    async def finish_login(self, body: LoginCode, request: web.Request) -> CreatedAccessToken:
+        """Exchange the code of a sign-in for an access token."""
+        provider = self._oidc.provider()
+        name, rule = await self._oidc.finish(provider, body)
+        token = await self._tokens.create(name, rule.role, provider.expires, tenant=rule.tenant, login=True)
+        request[CALLER] = Caller(name, rule.role, rule.tenant)  # for the audit log
+        return token

@@ -1,45 +1,98 @@
 """Creates, lists and revokes access tokens. All members learn of a change at once."""
 
 import time
+from typing import Annotated, Literal
 
 import msgspec
+from aiohttp import web
+from msgspec import Meta
 from structlog import get_logger
 
 from collect_node.schema.access import AccessToken, CreatedAccessToken, Role
+from collect_node.schema.spec import Name
+from node.api.auth import OWNER
+from node.api.context import Caller, record_change
+from node.api.response import Reply
+from node.api.route import delete, get, post
 from node.core.task_view import instant
 from node.membership.enrollment import Enrollment
-from node.membership.membership import Membership
-from node.problems import refuse
-from node.runtime.quotas import Quotas
+from node.problems import invalid, refuse
 from node.runtime.sharing import keep
-from node.security.access_tokens import AccessTokenRecord, AccessTokens, new_token, verifier_of
+from node.security.access_tokens import NAME, AccessTokenRecord, new_token, verifier_of
 from node.security.roster import BadRoster
+from node.service import Host
+from node.spec.model import Section
+from node.spec.problems import Problems
 
-OF_A_TENANT = 200
-OF_A_PERSON = 100
+MAX_TOKENS_PER_TENANT = 200
+"""Keeps the admin of one tenant from using up the tokens of the mesh."""
+MAX_TOKENS_PER_PERSON = 100
+MAX_LIFE = 3650 * 86_400
+"""Seconds from now to the latest expiry."""
 
 log = get_logger(__name__)
 
+Life = Annotated[
+    float,
+    Meta(
+        description='Seconds, or text such as "30d".',
+        extra_json_schema={"minimum": 1, "maximum": MAX_LIFE},
+    ),
+]
+
+
+class AccessTokenBody(Section):
+    """`role`: what the token allows. `expires`: its lifetime; by default it is valid until revoked.
+
+    `tenant`: where the role applies; by default your own tenant, or the whole mesh if you have none.
+    """
+
+    name: Annotated[str, Meta(extra_json_schema={"pattern": f"^{NAME.pattern}$"})]
+    role: Role
+    expires: Life | None = None
+    tenant: Name | None = None
+
 
 class Tokens:
-    def __init__(self, held: AccessTokens, membership: Membership, quotas: Quotas) -> None:
-        self._held, self._membership, self._quotas = held, membership, quotas
+    tag = "access"
 
-    def _records(self, tenant: str | None) -> list[AccessTokenRecord]:
-        """The records of one tenant, or all records if `tenant` is None."""
+    def __init__(self, host: Host) -> None:
+        self._host, self._held = host, host.access
+
+    def _list_records(self, tenant: str | None) -> list[AccessTokenRecord]:
+        """List the records of one tenant, or all records if `tenant` is None."""
         return [record for record in self._held.all(time.time()) if tenant in (None, record.tenant)]
 
-    def require_room(self, tenant: str) -> None:
-        """Raises Refused 409, so that the admin of one tenant cannot use up the tokens of the mesh."""
-        if len(self._records(tenant)) >= OF_A_TENANT:
-            detail = f"the tenant {tenant} has {OF_A_TENANT} access tokens, revoked ones included"
-            raise refuse(409, "too-many-tokens", f"{detail}: ask an admin of the mesh for another")
+    @get("/v1/access-tokens", role="admin", scope="tenant")
+    async def list_access_tokens(self, caller: Caller) -> list[AccessToken]:
+        """List the access tokens, without their secrets.
 
-    def all(self, tenant: str | None = None) -> list[AccessToken]:
-        """Valid tokens first, then sorted by name."""
-        now = time.time()
-        shown = [self._shown(record, now) for record in self._records(tenant)]
-        return sorted(shown, key=lambda token: (token.state != "valid", token.name, token.created_at))
+        Valid tokens come first. Revoked tokens are included, and so are tokens that expired less than a week ago.
+        """
+        tokens = map(self._describe_token, self._list_records(caller.tenant))
+        return sorted(tokens, key=lambda token: (token.state != "valid", token.name, token.created_at))
+
+    @post("/v1/access-tokens", role="admin", scope="tenant", status=201, problems=(404, 409, 503))
+    async def create_access_token(
+        self, body: AccessTokenBody, caller: Caller, request: web.Request
+    ) -> Reply[CreatedAccessToken]:
+        """Create an access token.
+
+        The answer is the only place where the token is ever shown. It expires no later than your own token.
+        """
+        if caller.tenant is not None and len(self._list_records(caller.tenant)) >= MAX_TOKENS_PER_TENANT:
+            detail = (
+                f"the tenant {caller.tenant} has {MAX_TOKENS_PER_TENANT} access tokens, revoked ones included"
+            )
+            raise refuse(409, "too-many-tokens", f"{detail}: ask an admin of the mesh for another")
+        _check_body(body, caller.tenant)
+        token = await self.create(
+            body.name, body.role, body.expires, tenant=caller.tenant or body.tenant, latest=caller.expires
+        )
+        record_change(
+            request, None, {key: getattr(token, key) for key in ("id", "role", "tenant", "expires_at")}
+        )
+        return Reply(token, {"Location": f"/v1/access-tokens/{token.name}"})
 
     async def create(
         self,
@@ -61,14 +114,14 @@ class Tokens:
             raise refuse(
                 409, "not-isolated", f"the tenant default is not isolated, so it has no tokens: {remedy}"
             )
-        if tenant is not None and tenant not in self._quotas.tenants:
+        if tenant is not None and tenant not in self._host.quotas.tenants:
             raise refuse(
                 404, "not-found", f"there is no tenant {tenant!r}: run `collect tenant create {tenant}` first"
             )
         now, text = time.time(), new_token()
         same = [record for record in self._held.all(now) if (record.name, record.tenant) == (name, tenant)]
-        if login and len(same) >= OF_A_PERSON:
-            detail = f"{name} has signed in {OF_A_PERSON} times in the last days"
+        if login and len(same) >= MAX_TOKENS_PER_PERSON:
+            detail = f"{name} has signed in {MAX_TOKENS_PER_PERSON} times in the last days"
             raise refuse(409, "too-many-tokens", f"{detail}: ask an admin for an access token")
         if not login and any(record.good(now) for record in same):
             raise refuse(
@@ -90,49 +143,65 @@ class Tokens:
             await enrollment.share(self._held, record)
 
         try:
-            await keep(self._membership, add)
+            await keep(self._host.membership, add)
         except BadRoster as error:
             raise refuse(409, "too-many-tokens", str(error)) from None
         log.info("an access token was created", name=name, id=record.id, role=record.role)
-        return CreatedAccessToken(**msgspec.structs.asdict(self._shown(record, now)), token=text)
+        return CreatedAccessToken(**msgspec.structs.asdict(self._describe_token(record)), token=text)
 
-    async def revoke(self, name: str, tenant: str | None = None) -> list[AccessToken]:
-        """`name`: a name or an id. Two tokens can share a name if they were created during a network partition.
+    @delete("/v1/access-tokens/{name}", role="admin", scope="tenant", problems=(404, 409, 503))
+    async def revoke_access_token(self, name: str, caller: Caller) -> list[AccessToken]:
+        """Revoke an access token, by name or id.
 
-        Raises Refused 404, or 409 if several tenants use the name.
+        All live nodes refuse it within a second. Nodes that are cut off learn of it when they reconnect. The answer is
+        a list, because two tokens can share a name if they were created during a network partition.
         """
-        now = time.time()
-        found = [
+        matches = [
             msgspec.structs.replace(record, withdrawn=True)
-            for record in self._records(tenant)
-            if name in (record.name, record.id) and record.good(now)
+            for record in self._list_records(caller.tenant)
+            if name in (record.name, record.id) and record.good(time.time())
         ]
         # A tenant must not block a revocation by giving its token the name or id of another.
-        found = (
-            [one for one in found if one.id == name]
-            or [one for one in found if one.tenant == tenant]
-            or found
+        revoked = (
+            [record for record in matches if record.id == name]
+            or [record for record in matches if record.tenant == caller.tenant]
+            or matches
         )
-        if len({record.tenant for record in found}) > 1:
-            ids = ", ".join(f"{record.id} of {record.tenant}" for record in found)
+        if len({record.tenant for record in revoked}) > 1:
+            ids = ", ".join(f"{record.id} of {record.tenant}" for record in revoked)
             raise refuse(409, "ambiguous", f"several tenants have a token {name!r}; give its id: {ids}")
-        if not found:
+        if not revoked:
             raise refuse(
                 404, "not-found", f"there is no valid access token {name!r}; `collect access list` names them"
             )
-        await keep(self._membership, lambda enrollment: enrollment.share(self._held, *found))
-        log.info("an access token was revoked", name=name, ids=[record.id for record in found])
-        return [self._shown(record, now) for record in found]
+        await self._host.share_records(self._held, *revoked)
+        log.info("an access token was revoked", name=name, ids=[record.id for record in revoked])
+        return list(map(self._describe_token, revoked))
 
-    def _shown(self, record: AccessTokenRecord, now: float) -> AccessToken:
+    def _describe_token(self, record: AccessTokenRecord) -> AccessToken:
         used = max(record.used, self._held.uses.get(record.key, 0))
+        age: Literal["expired", "valid"] = "expired" if record.expired(time.time()) else "valid"
         return AccessToken(
             id=record.id,
             name=record.name,
             role=record.plain_role,
             tenant=record.tenant,
-            state="revoked" if record.withdrawn else "expired" if record.expired(now) else "valid",
+            state="revoked" if record.withdrawn else age,
             created_at=instant(record.created * 1000),
             expires_at=instant(record.expires * 1000) if record.expires else None,
             last_used_at=instant(used * 1000) if used else None,
         )
+
+
+def _check_body(body: AccessTokenBody, own_tenant: str | None) -> None:
+    problems = Problems()
+    if not NAME.fullmatch(body.name) or body.name == OWNER.name:
+        allowed = f"1 to 63 letters, digits or . _ @ -, but not {OWNER.name}"
+        problems.add("/name", "is not a valid name for a token", value=body.name[:64], allowed=allowed)
+    if body.expires is not None and not 1 <= body.expires <= MAX_LIFE:
+        problems.add("/expires", f"must be from 1s to {MAX_LIFE // 86_400}d", value=body.expires)
+    if own_tenant is not None and body.tenant not in (None, own_tenant):
+        message = f"your token is for the tenant {own_tenant!r}"
+        problems.add("/tenant", message, value=body.tenant, remedy="leave it out")
+    if problems.items:
+        raise invalid(problems.items, "the access token")

@@ -8,7 +8,6 @@
     lifecycle  when an alert fires and resolves, and when a message is due
     steward    gathers the groups of all nodes, and sends the messages
     store      alerts, deliveries and silences in the commons
-    log        the records of the commons that hold them
     messages   the bodies that receivers get
     delivery   webhook, Alertmanager, e-mail and Apprise
     routes     /v1/alerts and /v1/silences

@@ -1,10 +1,9 @@
 """Keeps the alerts that plugins raise. Each goes to the steward of its task, so that the task counts once."""
 
-import contextlib
 from collections.abc import Iterator
-from typing import Any
 
 from collect_node.schema.alerts import AlertExample
+from node.calls import RaiseAlert, handles
 from node.clock import boottime
 from node.error_summary import common_part
 from node.problems import Refused
@@ -20,30 +19,33 @@ MOST = 1000
 """Maximum symptoms per tenant on one node. The oldest is dropped first."""
 
 
+class KeepAlert(RaiseAlert, name="alert-keep"):
+    """The node of a plugin -> the steward of its task: keep the alert that the plugin has raised."""
+
+
 class RaisedAlerts:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._kept: dict[str, dict[tuple[str, str], tuple[float, Symptom]]] = {}
         """Tenant -> (task, cause) -> when it was raised, and the symptom."""
 
-    async def raise_alert(self, arguments: dict[str, Any]) -> None:
-        """Called by a plugin on this node. A trial is not a task, so it raises no alert."""
-        if (task := parse(arguments["task"])) is None:
+    @handles
+    async def _forward_alert(self, call: RaiseAlert) -> None:
+        """Pass a plugin's alert to the steward, or else keep it here. A trial is not a task, so it raises no alert."""
+        if (task := parse(call.task)) is None:
             return
-        arguments["text"] = arguments["text"][:LONGEST]
-        with contextlib.suppress(NoAnswer, Refused):
-            steward = self._host.core.steward_of(task.slot) or self._host.core.me
-            await self._host.rpc.call(steward, "alert-keep", arguments, timeout=1.0)
-            return
-        await self.keep(arguments)
+        alert = KeepAlert(call.tenant, call.task, call.name, call.text[:LONGEST], call.critical)
+        steward = self._host.core.steward_of(task.slot) or self._host.core.me
+        try:
+            await self._host.rpc.call(steward, alert, timeout=1.0)
+        except (NoAnswer, Refused):
+            await self._keep_alert(alert)
 
-    async def keep(self, arguments: dict[str, Any]) -> None:
-        tenant, task, text = arguments["tenant"], arguments["task"], arguments["text"]
-        kept, cause = self._kept.setdefault(tenant, {}), common_part(text)
-        example = AlertExample(arguments["name"] or task, text, task)
-        symptom = Symptom(
-            tenant, "plugin", cause, example, "critical" if arguments["critical"] else "warning"
-        )
+    @handles
+    async def _keep_alert(self, call: KeepAlert) -> None:
+        kept, task, cause = self._kept.setdefault(call.tenant, {}), call.task, common_part(call.text)
+        example = AlertExample(call.name or task, call.text, task)
+        symptom = Symptom(call.tenant, "plugin", cause, example, "critical" if call.critical else "warning")
         kept.pop((task, cause), None)
         kept[task, cause] = boottime(), symptom
         if len(kept) > MOST:

@@ -4,21 +4,20 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any
 
-import msgspec
 from structlog import get_logger
 
-from collect_node.schema.cluster import Concern
+from collect_node.schema.alerts import AlertGroup
+from collect_node.schema.cluster import Concern, TaskLag
+from node.calls import ListLaggingTasks, find_handlers, handles
 from node.service import Host, Metric, Service
-from node.services.alerts import routes
 from node.services.alerts.lifecycle import limited
-from node.services.alerts.log import AlertLog
 from node.services.alerts.messages import to_concern
+from node.services.alerts.routes import AlertRoutes
 from node.services.alerts.scan import Scan
 from node.services.alerts.settings import SETTINGS, WAIT
-from node.services.alerts.steward import AlertSteward
-from node.services.alerts.store import AlertStore
+from node.services.alerts.steward import AlertSteward, ListAlertGroups
+from node.services.alerts.store import AlertLog, AlertStore
 
 log = get_logger(__name__)
 
@@ -27,7 +26,6 @@ SHORTEST, LONGEST = 0.25, 5.0
 
 
 class Alerts(Service):
-    routes = routes.ROUTES
     commons = (AlertLog,)
     settings = SETTINGS
 
@@ -35,15 +33,8 @@ class Alerts(Service):
         super().__init__(host)
         self._store, self._scan = AlertStore(host), Scan(host)
         self._steward = AlertSteward(host, self._store)
-        self.parts = (self._store, self._steward)
-        self.calls = {
-            "alert-findings": self._findings,
-            "alert-raise": self._scan.raised.raise_alert,
-            "alert-keep": self._scan.raised.keep,
-            "alert-test": self._steward.tested,
-            "alert-idle-time": self._scan.stalls.report_idle_time,
-            "behind": self._behind,
-        }
+        self.route_owners = (AlertRoutes(self._store), self._steward)
+        self.calls = find_handlers(self, self._steward, self._scan.raised, self._scan.stalls)
 
     def warnings(self) -> Iterable[str]:
         return self._steward.warnings()
@@ -64,14 +55,14 @@ class Alerts(Service):
             for (tenant, rule), count in counts.items()
         ]
 
-    async def _findings(self, _: dict[str, Any]) -> Any:
-        """For the steward: the groups of this node. None before its first scan."""
-        if self._scan.groups is None:
-            return None
-        return msgspec.to_builtins(list(limited(self._scan.groups, self._store.open_ids()).values()))
+    @handles
+    async def _list_groups(self, _: ListAlertGroups) -> list[AlertGroup] | None:
+        groups = self._scan.groups
+        return None if groups is None else list(limited(groups, self._store.open_ids()).values())
 
-    async def _behind(self, arguments: dict[str, Any]) -> Any:
-        return msgspec.to_builtins(self._scan.behind(arguments["tenant"]))
+    @handles
+    async def _list_lagging_tasks(self, call: ListLaggingTasks) -> list[TaskLag]:
+        return self._scan.behind(call.tenant)
 
     async def run(self) -> None:
         try:

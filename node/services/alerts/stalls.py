@@ -11,9 +11,10 @@ The times are kept in memory, so they start again when a task moves to another s
 """
 
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from collect_node.schema.alerts import AlertExample
+from node.calls import Call, handles
 from node.clock import boottime, wall_ms
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.run import LiveRun, LiveShard
@@ -40,6 +41,10 @@ class Progress(NamedTuple):
     at: float
 
 
+class ReadIdleTime(Call[float], name="alert-idle-time"):
+    """Any node -> all nodes: report for how many seconds no run of the node has been on its way to an end."""
+
+
 class StallDetector:
     """Call `begin_scan`, and then a `check_` method for each live task and bulk group of this node."""
 
@@ -52,19 +57,19 @@ class StallDetector:
         self._busy_at = self._mesh_busy_at = boottime()
         """When this node, and any node, last scheduled a run that was on its way to an end."""
 
-    async def report_idle_time(self, _: dict[str, Any]) -> float:
-        """Tell another node for how many seconds no run of this node has been on its way to an end."""
+    @handles
+    async def _report_idle_time(self, _: ReadIdleTime) -> float:
         return boottime() - self._busy_at
 
     async def begin_scan(self) -> None:
         self._previous, self._progress = self._progress, {}
         self._limit = self._host.settings.get(STALLED_AFTER)
-        ended_runs = self._core.steward.results.counters.runs.total()
+        ended_runs = self._host.run_counters.runs.total()
         if ended_runs != self._ended_runs:
             self._ended_runs, self._busy_at = ended_runs, boottime()
         self._mesh_busy_at = max(self._mesh_busy_at, self._busy_at)
         if self._previous and boottime() - self._mesh_busy_at > self._limit / 2:
-            answers = await self._host.rpc.call_all(self._core.ownership.live(), "alert-idle-time", {})
+            answers = await self._host.ask_live_nodes(ReadIdleTime())
             idle_times = [seconds for seconds in answers.values() if seconds is not None]
             self._mesh_busy_at = max([self._mesh_busy_at, *(boottime() - seconds for seconds in idle_times)])
 

@@ -5,15 +5,15 @@ import contextlib
 import math
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 from structlog import get_logger
 
 from collect_node.schema.alerts import Alert, AlertExample, AlertGroup, AlertSetup, AlertStatus, ReceiverTest
 from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
+from node.api.route import get, post
+from node.calls import Call, ListConcerns, handles
 from node.clock import boottime
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer
@@ -41,7 +41,19 @@ SETTLE = 3
 """Rounds that a new steward waits while it learns what its predecessor has sent."""
 
 
+class ListAlertGroups(Call[list[AlertGroup] | None], name="alert-findings"):
+    """The alert steward -> all nodes: list the groups of the last scan. The answer is None before the first scan."""
+
+
+class SendTestAlert(Call[str | None], name="alert-test"):
+    """Any node -> the alert steward: send a test message to the receiver `name`. The answer is the error, if any."""
+
+    name: str
+
+
 class AlertSteward:
+    tag = "alerts"
+
     def __init__(self, host: Host, store: AlertStore) -> None:
         self._host, self._store, self._settings = host, store, host.settings
         self._courier = Courier(host.secrets, host.rules)
@@ -59,7 +71,7 @@ class AlertSteward:
         needed = {name for receiver in self._settings.all(RECEIVERS).values() for name in receiver.secrets}
 
         def rank(node: NodeId) -> tuple[int, NodeId]:
-            facts = core.steward.leasing.facts.get(node)
+            facts = self._host.node_facts.get(node)
             return len(needed.difference(facts.secrets if facts else ())), node
 
         return min(core.ownership.live() | {core.me}, key=rank)
@@ -85,14 +97,12 @@ class AlertSteward:
     async def _gather(self) -> tuple[dict[str, AlertGroup], bool]:
         """The groups of the mesh, and whether they cover all tasks. If a node is silent, its last answer counts."""
         rpc = self._host.rpc
-        told = await rpc.call_all(self._host.core.ownership.live(), "alert-findings", {})
-        fresh = {
-            n: msgspec.convert(groups, list[AlertGroup]) for n, groups in told.items() if groups is not None
-        }
-        self._answers = {node: fresh.get(node, self._answers.get(node, [])) for node in told}
-        concerns = msgspec.convert(await rpc.call(rpc.me, "concerns", {}, timeout=1.0), list[Concern])
+        answers = await self._host.ask_live_nodes(ListAlertGroups())
+        fresh = {node: groups for node, groups in answers.items() if groups is not None}
+        self._answers = {node: fresh.get(node, self._answers.get(node, [])) for node in answers}
+        concerns = await rpc.call(rpc.me, ListConcerns(), timeout=1.0)
         parts = [grouped(map(_symptom, concerns), ()), *self._answers.values()]
-        whole = len(fresh) == len(told) and not any(concern.failing for concern in concerns)
+        whole = len(fresh) == len(answers) and not any(concern.failing for concern in concerns)
         return merged(group for part in parts for group in part), whole
 
     async def _update(self) -> None:
@@ -176,26 +186,28 @@ class AlertSteward:
 
     # ---- for operators
 
-    def setup(self) -> AlertSetup:
+    @get("/v1/alerts/setup", role="viewer")
+    async def read_alert_setup(self) -> AlertSetup:
+        """Get the receivers, the rules, and the node that sends the messages."""
         return AlertSetup(
             steward=self._host.core.ownership.members[self.elected()].meta.name,
             receivers={name: receiver.kind for name, receiver in self._settings.all(RECEIVERS).items()},
             rules={name: rule.condition for name, rule in self._settings.all(RULES).items()},
         )
 
-    async def test(self, name: str) -> ReceiverTest:
-        """Have the steward send a message. Raises Refused 404."""
+    @post("/v1/alerts/receivers/{name}/test", role="operator", problems=(404,))
+    async def test_receiver(self, name: str) -> ReceiverTest:
+        """Send a test message to a receiver."""
         try:
-            error = await self._host.rpc.call(
-                self.elected(), "alert-test", {"name": name}, timeout=TIMEOUT + 2
-            )
+            error = await self._host.rpc.call(self.elected(), SendTestAlert(name), timeout=TIMEOUT + 2)
         except NoAnswer as silence:
             error = str(silence)
-        return ReceiverTest(receiver=name, node=self.setup().steward, error=error)
+        return ReceiverTest(receiver=name, node=(await self.read_alert_setup()).steward, error=error)
 
-    async def tested(self, arguments: dict[str, Any]) -> str | None:
+    @handles
+    async def _send_test_alert(self, call: SendTestAlert) -> str | None:
         self._settings.refresh()
-        name, receivers = arguments["name"], self._settings.all(RECEIVERS)
+        name, receivers = call.name, self._settings.all(RECEIVERS)
         if name not in receivers:
             raise refuse(
                 404,

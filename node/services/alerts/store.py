@@ -9,9 +9,9 @@ from typing import Generic, TypeVar
 import msgspec
 
 from collect_node.schema.alerts import Alert, AlertDelivery, AlertStatus, Silence
-from node.runtime.sharing import keep
+from node.security.roster import BadRoster
+from node.security.shared_records import Commons
 from node.service import Host
-from node.services.alerts.log import AlertEntry, AlertLog
 from node.services.alerts.messages import summary
 from node.services.alerts.settings import RECEIVERS, RULES
 from node.services.alerts.symptoms import covers
@@ -32,6 +32,42 @@ BUILT_IN_RULES = (
     "plugin",
     "manual",
 )
+MAX_VALUE = 40_000
+"""Bytes. An entry must fit into one message between members."""
+MAX_NUMBER = 1 << 53
+
+
+class AlertEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """One shared record. Of two copies, the later one wins.
+
+    `revision`: Unix milliseconds, always larger than in the copy it replaces. `value`: JSON, or empty if removed.
+    """
+
+    kind: str
+    name: str
+    revision: int
+    kept_until: int
+    value: bytes
+
+    @property
+    def key(self) -> bytes:
+        return f"{self.kind} {self.name}".encode()
+
+    def joined(self, other: "AlertEntry") -> "AlertEntry":
+        later = max(self, other, key=lambda entry: (entry.revision, entry.value))
+        return msgspec.structs.replace(later, kept_until=max(self.kept_until, other.kept_until))
+
+    def check(self, _now: float) -> None:
+        """Raise BadRoster if a value is out of bounds."""
+        if not (0 <= self.revision < MAX_NUMBER and len(self.key) <= 256 and len(self.value) <= MAX_VALUE):
+            raise BadRoster("an entry about alerts has a value out of bounds")
+
+
+class AlertLog(Commons[AlertEntry]):
+    name, about = "alerts", "alerts"
+    file = "alerts"
+    kind = AlertEntry
+    most = MAX_NUMBER
 
 
 class Acknowledgement(msgspec.Struct):
@@ -73,7 +109,7 @@ class Table(Generic[T]):
             for name, value in values.items()
         ]
         if entries:
-            await keep(self._host.membership, lambda enrollment: enrollment.share(log, *entries))
+            await self._host.share_records(log, *entries)
 
     def _entry(self, name: str) -> AlertEntry | None:
         return self._host.shared(AlertLog).get(f"{self._kind} {name}".encode(errors="replace"))

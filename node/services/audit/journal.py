@@ -17,6 +17,7 @@ from structlog import get_logger
 from collect_node.schema.access import AuditEntry
 from node.api.context import CALLER, CHANGE
 from node.api.route import route_of
+from node.calls import Call
 from node.clock import boottime, wall_ms
 from node.core.task_view import instant
 from node.services.audit.chain import Chain, Changed
@@ -36,8 +37,11 @@ LONGEST = 500
 log = get_logger(__name__)
 
 
-class Filter(msgspec.Struct, kw_only=True):
-    """Selects entries. `who`, `operation`, `tenant`: exact match. `on`: substring. `since`, `until`: timestamps."""
+class ReadAuditEntries(Call[list[AuditEntry]], name="audit-read", kw_only=True):
+    """Any node -> all nodes: list the newest entries that match, oldest first.
+
+    `who`, `operation`, `tenant`: exact match. `on`: substring. `since`, `until`: timestamps.
+    """
 
     who: str | None = None
     operation: str | None = None
@@ -133,13 +137,13 @@ class Journal:
                 self._entries.extendleft(reversed(entries))
                 log.error("the audit log cannot be written", error=error.strerror, waiting=len(entries))
 
-    async def last(self, wanted: Filter) -> list[AuditEntry]:
+    async def last(self, wanted: ReadAuditEntries) -> list[AuditEntry]:
         """The newest matching entries, oldest first."""
         await self.write()
         async with self._using:
             return await asyncio.to_thread(self._last, wanted)
 
-    def _last(self, wanted: Filter) -> list[AuditEntry]:
+    def _last(self, wanted: ReadAuditEntries) -> list[AuditEntry]:
         found: list[AuditEntry] = []
         for entry in self.chain.newest_first():
             if entry.at < wanted.since or len(found) == wanted.limit:

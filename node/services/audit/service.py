@@ -5,31 +5,53 @@ import contextlib
 import math
 import secrets
 import time
-from typing import Any
+from typing import Annotated, TypeVar
 
 import msgspec
+from msgspec import Meta
 from structlog import get_logger
 
-from node.clock import boottime
-from node.problems import Refused, refuse
-from node.runtime.sharing import keep
+from collect_node.schema.access import AuditCheck, AuditEntry, AuditPage
+from node.api.request import PageSize, TenantFilter
+from node.api.response import JSON, NDJSON
+from node.api.route import get
+from node.api.signature import Param
+from node.calls import Call, ExpireAuditEntries, find_handlers, handles
+from node.clock import boottime, wall_ms
+from node.core.task_view import instant
+from node.problems import Refused, bad_parameter, refuse
+from node.runtime.calls import NoAnswer
 from node.service import Host, Service
-from node.services.audit import routes
 from node.services.audit.chain import Chain
 from node.services.audit.heads import DAY, AuditHead, AuditHeads
-from node.services.audit.journal import Filter, Journal
-from node.services.audit.logs import AuditLogs
+from node.services.audit.journal import Journal, ReadAuditEntries
+from node.spec.units import duration
+
+T = TypeVar("T")
 
 PAUSE = 0.2
 """Seconds to collect entries before writing them."""
 SHARE_EVERY = 60.0
 """Seconds between announcements of this node's head to the other members."""
+READ_WITHIN, VERIFY_WITHIN = 10.0, 60.0
+"""Seconds that a node has to answer."""
 
 log = get_logger(__name__)
 
+Age = Annotated[str, Param(shape=Annotated[str, Meta(pattern=r"^[0-9]{1,9} *(ms|s|m|h|d|w)$")])]
+Timestamp = Annotated[
+    str,
+    Meta(pattern=r"^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9:.]{8,12}Z$"),
+    Param(error="is not a timestamp such as 2025-03-01T12:00:00.000Z"),
+]
+
+
+class VerifyAuditLog(Call[tuple[int, str]], name="audit-verify"):
+    """Any node -> all nodes: check the hash chain. The answer is the number of entries, and what is wrong, or ""."""
+
 
 class AuditService(Service):
-    routes = routes.ROUTES
+    tag = "access"
     commons = (AuditHeads,)
 
     def __init__(self, host: Host) -> None:
@@ -38,21 +60,72 @@ class AuditService(Service):
         self._process = secrets.token_hex(4)
         self._shared: AuditHead | None = None
         self._shared_at = -math.inf
-        self.parts = (AuditLogs(host),)
         self.witnesses = (self._journal.witness,)
-        self.calls = {"audit-read": self._read, "audit-verify": self._verify, "audit-expire": self._expire}
+        self.calls = find_handlers(self)
 
-    async def _read(self, arguments: dict[str, Any]) -> Any:
-        return msgspec.to_builtins(await self._journal.last(msgspec.convert(arguments, Filter)))
+    @get("/v1/audit", role="admin", scope="tenant")
+    async def read_audit(
+        self,
+        tenant: TenantFilter,
+        *,
+        who: str | None = None,
+        operation: str | None = None,
+        on: str = "",
+        refused: bool = False,
+        since: Age | None = None,
+        until: Timestamp = "",
+        limit: PageSize = 100,
+    ) -> AuditPage:
+        """List who did what: the newest entries that match. Requests that only read are not recorded.
 
-    async def _verify(self, _: dict[str, Any]) -> tuple[int, str]:
+        Args:
+            who: The name of a token.
+            operation: The id of an operation, as in this description.
+            on: A part of the path, such as the id of a task.
+            refused: List only requests that were refused because of their token or role.
+            since: The maximum age of the entries, such as 1d.
+            until: List only entries up to this time. Pass the first entry's `at` to page back.
+        """
+        start = "" if since is None else _subtract_age(since)
+        call = ReadAuditEntries(
+            who=who, operation=operation, on=on, refused=refused, since=start, until=until, tenant=tenant, limit=limit
+        )  # fmt: skip
+        entries, missing = [], {}
+        for node, outcome in self._add_dead_nodes(await self.host.collect_outcomes(call, within=READ_WITHIN)):
+            if isinstance(outcome, Exception):
+                missing[node] = str(outcome)
+            else:
+                entries += [msgspec.structs.replace(entry, node=node) for entry in outcome]
+        return AuditPage(entries=sorted(entries, key=lambda entry: entry.at)[-limit:], missing=missing)
+
+    @get("/v1/audit/check", role="admin", answer_media=(JSON, NDJSON))
+    async def check_audit(self) -> list[AuditCheck]:
+        """Check that the audit logs of all live nodes are unaltered."""
+        outcomes = await self.host.collect_outcomes(VerifyAuditLog(), within=VERIFY_WITHIN)
+        return [
+            AuditCheck(node=node, sound=None, reason=str(outcome))
+            if isinstance(outcome, Exception)
+            else AuditCheck(node=node, sound=not outcome[1], entries=outcome[0], reason=outcome[1])
+            for node, outcome in self._add_dead_nodes(outcomes)
+        ]
+
+    def _add_dead_nodes(self, outcomes: list[tuple[str, T | Exception]]) -> list[tuple[str, T | Exception]]:
+        """Add an error for each dead node, and sort by the names of the nodes."""
+        dead = [(node, NoAnswer("it is dead")) for node in self.host.list_dead_nodes()]
+        return sorted([*outcomes, *dead], key=lambda pair: pair[0])
+
+    @handles
+    async def _read_entries(self, call: ReadAuditEntries) -> list[AuditEntry]:
+        return await self._journal.last(call)
+
+    @handles
+    async def _verify_log(self, _: VerifyAuditLog) -> tuple[int, str]:
         return await self._journal.verify(self.host.shared(AuditHeads).of(self.host.core.me, time.time()))
 
-    async def _expire(self, arguments: dict[str, Any]) -> int:
+    @handles
+    async def _expire_entries(self, call: ExpireAuditEntries) -> int:
         try:
-            return await self._journal.expire(
-                arguments["tenant"], arguments["before"], plan=arguments["plan"]
-            )
+            return await self._journal.expire(call.tenant, call.before, plan=call.plan)
         except OSError as error:
             raise refuse(507, "disk", f"the audit log cannot be rewritten: {error.strerror}") from None
 
@@ -84,6 +157,14 @@ class AuditService(Service):
             return
         self._shared, self._shared_at = head, boottime()
         try:
-            await keep(self.host.membership, lambda enrollment: enrollment.share(heads, head))
+            await self.host.share_records(heads, head)
         except Refused as refused:
             log.warning("the head of the audit log was not saved", error=str(refused))
+
+
+def _subtract_age(age: str) -> str:
+    """Return the timestamp that lies `age` before now."""
+    try:
+        return instant(max(0, wall_ms() - int(duration(age) * 1000)))
+    except ValueError as error:
+        raise bad_parameter("since", str(error), value=age[:64]) from None

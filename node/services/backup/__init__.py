@@ -1,7 +1,6 @@
 """Writes a continuous backup of the tasks to a folder or a bucket.
 
-routes.py    /v1/backup
-backups.py   decides when to write and when to try a restore
+service.py   /v1/backup; decides when to write and when to try a restore
 shipper.py   writes this node's series, and reads it back
 
 The format is in `node.backup`, because `collect restore` reads it too.

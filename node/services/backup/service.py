@@ -1,29 +1,112 @@
-"""A continuous backup of the tasks, in a folder or a bucket. `node.backup` explains the design."""
+"""Decides when this node writes and tests its backup, and reports the backup status of all nodes."""
 
-from collections.abc import Iterable
+import asyncio
+import base64
+import contextlib
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 
+from structlog import get_logger
+
+from collect_node.schema.backup import BackupStatus, DrillResult, SettingsBackup
+from node.api.route import get, post
+from node.calls import Call, find_handlers, handles
+from node.clock import boottime, wall_ms
+from node.core.task_view import instant
+from node.membership.enrollment import Enrollment
+from node.problems import refuse
+from node.runtime.sharing import keep
+from node.security.roster import BadRoster
 from node.service import Host, Metric, Service
-from node.services.backup import routes
-from node.services.backup.backups import Backups
+from node.services.backup.shipper import Shipper
+
+log = get_logger(__name__)
+
+INTERVAL = 2.0
+"""Seconds between two objects of a busy node. It leaves time to take over from a dead node within `MOST_LAG`."""
+MOST_LAG = 10.0
+DRILL_EVERY, DRILL_SOON = 7 * 86_400.0, 600.0
+"""Seconds until the next drill: `DRILL_EVERY` after a pass, `DRILL_SOON` after a failure or at startup."""
+DRILL_TIMEOUT = 15.0
+LAST_WRITE = 3.0
+"""Seconds that a stopping node waits for the store."""
+
+
+class ReadBackupStatus(Call[BackupStatus], name="backup-status"):
+    """Any node -> another: report the state of its backup."""
+
+
+class DrillBackup(Call[BackupStatus], name="backup-drill"):
+    """Any node -> all nodes: read a slot from the backup and compare it, then report the state of the backup."""
 
 
 class Backup(Service):
-    routes = routes.ROUTES
+    """`shipper`: None if this node has no backup. `drill`: the last drill."""
+
+    tag = "backup"
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
-        self._backups = Backups(host)
-        self.parts = (self._backups,)
-        self.calls = self._backups.operations
+        self.shipper = Shipper(host) if host.config.backup.url else None
+        self.calls = find_handlers(self)
+        self.drill: DrillResult | None = None
+        self._next_drill = boottime() + DRILL_SOON
+        self._error: str | None = None
+        self._unprotected: list[str] = []
 
     async def run(self) -> None:
-        await self._backups.run()
+        if (shipper := self.shipper) is None:
+            return
+        try:
+            await asyncio.gather(self._keep_shipping(shipper), self._watch(shipper))
+        finally:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._ship(shipper), LAST_WRITE)
 
-    def warnings(self) -> Iterable[str]:
-        return self._backups.warnings()
+    async def _keep_shipping(self, shipper: Shipper) -> None:
+        while True:
+            if self.host.health.compared:  # until then the node assumes it stewards all slots
+                await self._ship(shipper)
+            await asyncio.sleep(INTERVAL)
+
+    async def _ship(self, shipper: Shipper) -> None:
+        try:
+            await shipper.ship()
+        except (OSError, ValueError) as error:
+            if self._error is None:
+                log.error("the backup cannot be written", error=str(error))
+            self._error = str(error)
+        else:
+            self._error = None
+
+    async def _watch(self, shipper: Shipper) -> None:
+        """Ask the next two nodes for their last objects, and drill when it is due."""
+        core = self.host.core
+        while True:
+            await asyncio.sleep(INTERVAL)
+            following = sorted(core.ownership.live() - {core.me}, key=lambda node: (node < core.me, node))[:2]
+            answers = await self.host.rpc.call_all(following, ReadBackupStatus())
+            peers = list(filter(None, answers.values()))
+            shipper.peers = {
+                peer.node: peer.last for peer in peers if peer.last or peer.error or not peer.url
+            }
+            self._unprotected = [peer.node for peer in peers if not peer.url]
+            if boottime() >= self._next_drill and shipper.has_tasks:
+                await self._run_drill(DrillBackup())
+
+    def warnings(self) -> Iterator[str]:
+        """Warnings contain no changing numbers, because a warning is identified by its text."""
+        name, more = self.host.config.node.name, "`collect backup status` says why"
+        if self.shipper is not None and self.shipper.lag > MOST_LAG:
+            yield f"the backup of node {name} is more than {MOST_LAG:g} s behind; {more}"
+        if self.drill is not None and self.drill.problems:
+            yield f"the backup of node {name} has failed its drill; {more}"
+        for node in self._unprotected:
+            yield f"the backup lacks the tasks of node {node}; add [backup] to its node.toml"
 
     async def metrics(self) -> Iterable[Metric]:
-        shipper, drill = self._backups.shipper, self._backups.drill
+        shipper, drill = self.shipper, self.drill
         if shipper is None:
             return ()
         failed = int(drill is not None and bool(drill.problems))
@@ -32,3 +115,65 @@ class Backup(Service):
             Metric("collect_backup_bytes_total", "counter", "Bytes written to the backup.", shipper.written),
             Metric("collect_backup_drill_failed", "gauge", "1 if the last drill has failed.", failed),
         )
+
+    @handles
+    async def _report_status(self, _: ReadBackupStatus) -> BackupStatus:
+        status = BackupStatus(node=self.host.config.node.name, error=self._error, drill=self.drill)
+        if self.shipper is None:
+            status.error = "it has no backup; add [backup] to its node.toml"
+        else:
+            status.url, status.last = self.host.config.backup.url, self.shipper.last
+            status.lag_s = round(self.shipper.lag, 1)
+        return status
+
+    @handles
+    async def _run_drill(self, _: DrillBackup) -> BackupStatus:
+        if self.shipper is not None:
+            try:
+                self.drill = await self.shipper.drill()
+            except (OSError, ValueError) as error:
+                self.drill = DrillResult(at=instant(wall_ms()), slot=None, facts=0, problems=[str(error)])
+            proven = self.drill.facts and not self.drill.problems
+            self._next_drill = boottime() + (DRILL_EVERY if proven else DRILL_SOON)
+            log.info("a drill has read the backup", facts=self.drill.facts, problems=self.drill.problems)
+        return await self._report_status(ReadBackupStatus())
+
+    @get("/v1/backup", role="viewer")
+    async def read_backup(self) -> list[BackupStatus]:
+        """Get the state of the backup of each live node."""
+        return _list_statuses(await self.host.collect_outcomes(ReadBackupStatus(), within=DRILL_TIMEOUT))
+
+    @post("/v1/backup/drill", role="operator", body=None)
+    async def drill_backup(self) -> list[BackupStatus]:
+        """Have each live node read a slot from its backup, and compare it."""
+        return _list_statuses(await self.host.collect_outcomes(DrillBackup(), within=DRILL_TIMEOUT))
+
+    @post("/v1/backup/settings", role="admin", problems=(503,))
+    async def restore_settings(self, body: SettingsBackup) -> list[str]:
+        """Merge the settings and access tokens of a backup into this mesh.
+
+        They are merged as if they came from a returning node. The answer lists the kinds of records that changed.
+        """
+        try:
+            kinds = await keep(self.host.membership, partial(self._merge, body.records))
+        except (BadRoster, ValueError) as error:
+            raise refuse(422, "invalid", f"these records are not from a backup: {error}") from None
+        self.host.settings.refresh()
+        return kinds
+
+    async def _merge(self, records: Mapping[str, str], enrollment: Enrollment) -> list[str]:
+        kinds = []
+        for commons in self.host.membership.commons:
+            given = records.get(commons.name) if commons.backed_up else None
+            if given and (changed := commons.merge(base64.b64decode(given), time.time())):
+                await enrollment.share(commons, *changed)
+                kinds.append(commons.about)
+        return kinds
+
+
+def _list_statuses(outcomes: list[tuple[str, BackupStatus | Exception]]) -> list[BackupStatus]:
+    statuses = (
+        BackupStatus(node=node, error=str(outcome)) if isinstance(outcome, Exception) else outcome
+        for node, outcome in outcomes
+    )
+    return sorted(statuses, key=lambda status: status.node)

@@ -2,9 +2,10 @@
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from typing import Any
 
-from collect_node.schema.cluster import Concern, HealthState, MeshHealth
+import msgspec
+
+from collect_node.schema.cluster import Concern, DrainProgress, HealthState, MeshHealth
 from gossip.identity import NodeId
 from gossip.member import State
 from gossip.versions import spoken
@@ -13,6 +14,7 @@ from node.core.task_view import instant
 from node.error_summary import common_part
 from node.service import Host
 from node.services.cluster.warnings import absent_concerns, ref_of, shortage_concerns
+from state.replication.copies import MissingCopies
 
 SUMMARIES = {
     "good": "all nodes work",
@@ -23,6 +25,16 @@ FORGET_AFTER_MS = 60_000
 """A concern that reappears after this long counts as new."""
 
 
+class NodeStatus(msgspec.Struct):
+    """One node's part of the cluster view. `tasks`: state -> count. `drain`: None if the node is not draining."""
+
+    short: MissingCopies
+    tasks: dict[str, int] = {}
+    load: dict[str, float] = {}
+    drain: DrainProgress | None = None
+    warnings: list[str] = []
+
+
 class HealthReport:
     """Remembers when each concern began."""
 
@@ -30,7 +42,7 @@ class HealthReport:
         self._host, self._core = host, host.core
         self._seen: dict[str, tuple[int, int]] = {}
 
-    def health(self, answers: Mapping[NodeId, Any]) -> MeshHealth:
+    def health(self, answers: Mapping[NodeId, NodeStatus | None]) -> MeshHealth:
         """`answers`: the status of each node that was asked; None if it did not answer."""
         concerns = [*self._warnings(answers), *self.shared(answers)]
         self._date(concerns)
@@ -50,22 +62,22 @@ class HealthReport:
     def own_warnings(self) -> list[str]:
         return [warning for service in self._host.services for warning in service.warnings()]
 
-    def shared(self, answers: Mapping[NodeId, Any]) -> list[Concern]:
+    def shared(self, answers: Mapping[NodeId, NodeStatus | None]) -> list[Concern]:
         """The concerns that every node can detect on its own."""
         return [*self._members(answers), *self._mesh(answers)]
 
-    def _warnings(self, answers: Mapping[NodeId, Any]) -> Iterator[Concern]:
+    def _warnings(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
         """The warnings of the services of all nodes. Equal warnings are listed once."""
         own, members = self.own_warnings(), self._core.ownership.members
         yield from (Concern(id=warning, what=warning) for warning in own)
         told = set(map(common_part, own))
         for node, answer in answers.items():
-            for warning in (answer or {}).get("warnings", ()):
+            for warning in answer.warnings if answer else ():
                 if (cause := common_part(warning)) not in told and node in members:
                     told.add(cause)
                     yield Concern(id=cause, what=f"node {members[node].meta.name}: {warning}")
 
-    def _members(self, answers: Mapping[NodeId, Any]) -> Iterator[Concern]:
+    def _members(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
         for node, member in sorted(self._core.ownership.members.items()):
             name = member.meta.name
             if member.state is State.DEAD:
@@ -93,7 +105,7 @@ class HealthReport:
                     effect="it takes no work",
                 )
 
-    def _mesh(self, answers: Mapping[NodeId, Any]) -> Iterator[Concern]:
+    def _mesh(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
         stewards = self._core.stewards()
         if None in stewards:
             yield Concern(
@@ -105,9 +117,7 @@ class HealthReport:
             )
         yield from self._versions_and_names()
         yield from absent_concerns(self._core)
-        yield from shortage_concerns(
-            self._core, [answer.get("short") for answer in answers.values() if answer]
-        )
+        yield from shortage_concerns(self._core, [answer.short for answer in answers.values() if answer])
 
     def _versions_and_names(self) -> Iterator[Concern]:
         live = sorted(self._core.ownership.live())

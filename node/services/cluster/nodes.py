@@ -7,20 +7,24 @@ survives restarts.
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 from structlog import get_logger
 
-from collect_node.schema.cluster import Node
+from collect_node.schema.cluster import DrainProgress, Node
 from gossip.identity import NodeId
 from gossip.member import LIVE, State
+from node.api.request import PathId
+from node.api.route import delete, post
+from node.calls import Call, handles
 from node.clock import boottime
 from node.core.machine import Core
 from node.problems import Refused, refuse
-from node.runtime.calls import NoAnswer, Operation
+from node.runtime.calls import NoAnswer
 from node.service import Host
-from node.services.cluster.overview import Overview
+from node.services.cluster.health import NodeStatus
+from node.services.cluster.overview import Overview, ReadNodeStatus
 from node.services.cluster.warnings import CopyWatch, absent
+from node.spec.model import Section
 from state.storage.durable import replace_file
 
 log = get_logger(__name__)
@@ -78,25 +82,26 @@ class Drain:
         members = self._core.ownership.members
         return not any(members[node].meta.weight for node in self._core.ownership.live() - {self._core.me})
 
-    def progress(self) -> dict[str, Any] | None:
-        """As `collect_node.schema.cluster.Drain`; None if this node is not draining."""
+    def progress(self) -> DrainProgress | None:
+        """Measure how far the drain has come; None if this node is not draining."""
         if not self._core.copies.draining:
             return None
         core, unsafe = self._core, self._core.copies.unsafe()
         left = core.me not in {candidate.id for candidate in core.ownership.placement.candidates}
-        found: dict[str, Any] = {
-            "total": sum(bool(ledger.heads) for ledger in core.replicator.ledgers.values()),
-            "slots": len(core.table.mine),
-            "copies": len(unsafe)
-            if left
-            else sum(bool(led.heads) for led in core.replicator.ledgers.values()),
-            "running": core.executor.busy,
-            "voting": core.leases.counted,
-            "waits_for": self._waits_for(unsafe),
-            "problem": ALONE if self._alone() else None,
-        }
-        found["done"] = left and not any(found[rest] for rest in ("slots", "copies", "running", "voting"))
-        return found
+        total = sum(bool(ledger.heads) for ledger in core.replicator.ledgers.values())
+        progress = DrainProgress(
+            total=total,
+            slots=len(core.table.mine),
+            copies=len(unsafe) if left else total,
+            running=core.executor.busy,
+            voting=core.leases.counted,
+            waits_for=self._waits_for(unsafe),
+            problem=ALONE if self._alone() else None,
+        )
+        progress.done = left and not (
+            progress.slots or progress.copies or progress.running or progress.voting
+        )
+        return progress
 
     def _waits_for(self, unsafe: list[int]) -> list[str]:
         """The dead nodes that should have the missing copies."""
@@ -108,7 +113,7 @@ class Drain:
     def note(self) -> None:
         """Log once when everything has moved to other nodes."""
         progress = self.progress()
-        done = progress is not None and bool(progress["done"])
+        done = progress is not None and progress.done
         if done != self._done:
             self._done = done
             log.info(
@@ -121,8 +126,28 @@ TIMEOUT = 3.0
 FORGET_WITHIN = 2.0
 
 
+class DrainBody(Section):
+    """`cancel`: stop draining the node."""
+
+    cancel: bool = False
+
+
+class PauseNode(Call[NodeStatus], name="node-control"):
+    """Any node -> the node: stop or continue taking shards. `action`: "pause" or "resume"."""
+
+    action: str
+
+
+class DrainNode(Call[NodeStatus], name="node-drain"):
+    """Any node -> the node: start or cancel its drain. `action`: "drain" or "undrain"."""
+
+    action: str
+
+
 class Nodes:
     """`node`: an id, a unique id prefix, or a name."""
+
+    tag = "mesh"
 
     def __init__(self, host: Host) -> None:
         self._host, self._core = host, host.core
@@ -136,58 +161,61 @@ class Nodes:
         self._copies.check()
         self.overview.record()
 
-    def operations(self) -> dict[str, Operation]:
-        """The calls that other nodes may make to this node."""
-        return {
-            "node-control": self._controlled,
-            "node-drain": self._drained,
-            "status": self.overview.status,
-            "copies": self.overview.copies,
-            "concerns": self.overview.concerns,
-            "history": self.overview.history,
-        }
+    @post(
+        "/v1/nodes/{id}/{action:pause|resume}",
+        name="{action}_node",
+        role="admin",
+        problems=(404, 409, 503, 507),
+    )
+    async def pause_or_resume_node(self, node: PathId, action: str) -> Node:
+        """Have a node {action} its work.
 
-    async def control(self, node: str, action: str) -> Node:
-        """`action`: pause, resume, drain, undrain."""
-        operation = "node-drain" if action in ("drain", "undrain") else "node-control"
+        A paused node takes no new shards. Its running shards stop at their next commit and continue elsewhere.
+        """
+        return await self._send_order(node, PauseNode(action))
+
+    @post("/v1/nodes/{id}/drain", role="admin", problems=(404, 409, 503, 507))
+    async def drain_node(self, node: PathId, body: DrainBody) -> Node:
+        """Have a node hand its slots, shards and data copies to others, so that it can be stopped.
+
+        `drain` in GET /v1/cluster shows the progress. `cancel` undoes the drain.
+        """
+        return await self._send_order(node, DrainNode("undrain" if body.cancel else "drain"))
+
+    async def _send_order(self, node: str, order: PauseNode | DrainNode) -> Node:
         target = self.overview.find(node)
         try:
-            answer = await self._host.rpc.call(target, operation, {"action": action}, timeout=TIMEOUT)
+            status = await self._host.rpc.call(target, order, timeout=TIMEOUT)
         except NoAnswer as error:
-            refused = refuse(503, "no-answer", f"{error}{self._remedy(target, action)}")
-            refused.retry_after = 1.0
-            raise refused from None
-        return self.overview.node(target, answer)
+            detail = str(error)
+            if order.action == "drain" and self._core.ownership.members[target].state is State.DEAD:
+                detail += "; if it is gone for good: collect drain NODE --forget"
+            raise refuse(503, "no-answer", detail, retry_after=1.0) from None
+        return self.overview.node(target, status)
 
-    def _remedy(self, node: NodeId, action: str) -> str:
-        dead = self._core.ownership.members[node].state is State.DEAD
-        return "; if it is gone for good: collect drain NODE --forget" if dead and action == "drain" else ""
-
-    async def _controlled(self, arguments: dict[str, Any]) -> Any:
-        if self._drain.wanted:
-            action = arguments["action"]
-            detail = f"this node is being drained; {action} it after `collect drain NODE --cancel`"
+    @handles
+    async def _obey_order(self, order: PauseNode | DrainNode) -> NodeStatus:
+        if isinstance(order, DrainNode):
+            self._drain.order(wanted=order.action == "drain")
+        elif self._drain.wanted:
+            detail = f"this node is being drained; {order.action} it after `collect drain NODE --cancel`"
             raise refuse(409, "draining", detail)
-        self._core.executor.pause(paused=arguments["action"] == "pause")
-        return await self._changed()
-
-    async def _changed(self) -> Any:
+        else:
+            self._core.executor.pause(paused=order.action == "pause")
         self._host.driver.flush_soon()
         self._host.health.tell()
-        return await self.overview.status({})
-
-    async def _drained(self, arguments: dict[str, Any]) -> Any:
-        self._drain.order(wanted=arguments["action"] == "drain")
-        return await self._changed()
+        return await self.overview.report_status(ReadNodeStatus())
 
     def _retire(self, node: NodeId) -> None:
         self._host.membership.retire(node)
         self._core.leases.forget(frozenset([node]))
 
-    async def forget(self, node: str) -> Node:
-        """Remove a dead or departed node as a replica and a voter, immediately and permanently.
+    @delete("/v1/nodes/{id}", role="admin", problems=(404, 409))
+    async def forget_node(self, node: PathId) -> Node:
+        """Remove a dead or departed node as a replica and a voter, at once.
 
-        Raises Refused 404, 409.
+        Others take over its copies, and it no longer counts toward lock majorities. If it returns, it joins afresh. A
+        live node cannot be forgotten. The answer is the node's state after the change.
         """
         try:
             target = self.overview.find(node, also=absent(self._core))

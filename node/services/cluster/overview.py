@@ -1,19 +1,20 @@
 """The mesh in numbers: the status of this node, and of all nodes together."""
 
 import asyncio
+import heapq
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping
 from itertools import zip_longest
 from typing import Any
 
-import msgspec
 import psutil
 
 from collect_node.schema.cluster import (
     MAX_LAGGING_TASKS,
     NODE_ROLES,
     Cluster,
+    Concern,
     DrainProgress,
     MeshHealth,
     MeshOverview,
@@ -22,12 +23,12 @@ from collect_node.schema.cluster import (
 )
 from gossip.identity import NodeId
 from gossip.member import State
+from node.calls import Call, ListConcerns, ListLaggingTasks, handles
 from node.clock import wall_ms
 from node.core.task_view import instant
 from node.problems import refuse
 from node.service import Host
-from node.services.cluster.health import HealthReport, sentence
-from node.services.cluster.warnings import told
+from node.services.cluster.health import HealthReport, NodeStatus, sentence
 
 RATE_WINDOW = 5.0
 HISTORY_STEP = 5.0
@@ -35,10 +36,22 @@ HISTORY = 120
 """Steps: ten minutes."""
 
 
+class ReadNodeStatus(Call[NodeStatus], name="status"):
+    """Any node -> all nodes: report the node's part of the cluster view."""
+
+
+class ReadMissingCopies(Call[NodeStatus], name="copies"):
+    """Any node -> all nodes: report only `short`, which needs no count of tasks."""
+
+
+class ReadRecordRates(Call[list[float]], name="history"):
+    """Any node -> all nodes: report the records per second of the last ten minutes, oldest first."""
+
+
 class Overview:
     """`drain()`: the progress of this node's drain; None if it is not draining."""
 
-    def __init__(self, host: Host, drain: Callable[[], dict[str, Any] | None]) -> None:
+    def __init__(self, host: Host, drain: Callable[[], DrainProgress | None]) -> None:
         self._host, self._drain, self.core = host, drain, host.core
         self._history: deque[tuple[float, int, int]] = deque()
         self._process = psutil.Process()
@@ -47,27 +60,23 @@ class Overview:
 
     # ---- status
 
-    async def status(self, _: dict[str, Any]) -> Any:
-        """This node's part of the cluster view."""
+    @handles
+    async def report_status(self, _: ReadNodeStatus) -> NodeStatus:
         tasks = Counter[str]()
         for (_tenant, state), number in (await self._host.counts.read_for_users()).items():
             tasks[state] += number
-        return {
-            "tasks": dict(tasks),
-            "load": self.load(),
-            "drain": self._drain(),
-            "short": told(self.core.copies.short()),
-            "warnings": self.report.own_warnings(),
-        }
+        return NodeStatus(
+            self.core.copies.short(), dict(tasks), self.load(), self._drain(), self.report.own_warnings()
+        )
 
-    async def copies(self, _: dict[str, Any]) -> Any:
-        """The part of the status that needs no count of tasks."""
-        return {"short": told(self.core.copies.short())}
+    @handles
+    async def _report_missing_copies(self, _: ReadMissingCopies) -> NodeStatus:
+        return NodeStatus(self.core.copies.short())
 
-    async def concerns(self, _: dict[str, Any]) -> Any:
-        """For alerts: what is wrong with members and copies."""
-        answers = await self._host.rpc.call_all(self.core.ownership.live(), "copies", {})
-        return msgspec.to_builtins(self.report.shared({node: part for node, part in answers.items() if part}))
+    @handles
+    async def _list_concerns(self, _: ListConcerns) -> list[Concern]:
+        answers = await self._host.ask_live_nodes(ReadMissingCopies())
+        return self.report.shared({node: status for node, status in answers.items() if status})
 
     def load(self) -> dict[str, float]:
         tasks, records = self._rates()
@@ -83,7 +92,7 @@ class Overview:
         }
 
     def _rates(self) -> tuple[float, float]:
-        counters = self.core.steward.results.counters
+        counters = self._host.run_counters
         now, runs, written = time.monotonic(), counters.runs.total(), counters.records["written"].total()
         self._history.append((now, runs, written))
         while now - self._history[0][0] > RATE_WINDOW and len(self._history) > 2:
@@ -101,10 +110,10 @@ class Overview:
 
     def judge_locally(self) -> MeshHealth:
         """Return the health of the mesh as far as this node knows it without asking the others."""
-        return self.report.health({self.core.me: {"short": told(self.core.copies.short())}})
+        return self.report.health({self.core.me: NodeStatus(self.core.copies.short())})
 
-    async def history(self, _: dict[str, Any]) -> Any:
-        """For another node: records per second, oldest first."""
+    @handles
+    async def _report_record_rates(self, _: ReadRecordRates) -> list[float]:
         return list(self._past)
 
     # ---- the cluster
@@ -113,26 +122,22 @@ class Overview:
         return Cluster(**await self._cluster())
 
     async def overview(self) -> MeshOverview:
-        cluster, parts = await asyncio.gather(
-            self._cluster(), self._host.rpc.call_all(self.core.ownership.live(), "history", {})
-        )
+        cluster, parts = await asyncio.gather(self._cluster(), self._host.ask_live_nodes(ReadRecordRates()))
         newest_first = zip_longest(*(reversed(part) for part in parts.values() if part), fillvalue=0.0)
         history = [round(sum(each), 1) for each in newest_first][::-1]
         return MeshOverview(**cluster, history=history, history_step=HISTORY_STEP)
 
     async def behind(self, tenant: str | None) -> list[TaskLag]:
         """The tasks that are furthest behind. Each node finds its own while it scans for alerts."""
-        parts = await self._host.rpc.call_all(self.core.ownership.live(), "behind", {"tenant": tenant})
-        found = msgspec.convert([task for part in parts.values() for task in part or ()], list[TaskLag])
-        return sorted(found, reverse=True)[:MAX_LAGGING_TASKS]
+        answers = await self._host.ask_live_nodes(ListLaggingTasks(tenant))
+        return heapq.nlargest(MAX_LAGGING_TASKS, (task for tasks in answers.values() for task in tasks or ()))
 
     async def _cluster(self) -> dict[str, Any]:
         """The fields of a `Cluster`."""
-        answers = await self._host.rpc.call_all(self.core.ownership.live(), "status", {})
-        tasks: dict[str, int] = {}
-        for answer in answers.values():
-            for state, count in (answer["tasks"] if answer else {}).items():
-                tasks[state] = tasks.get(state, 0) + count
+        answers = await self._host.ask_live_nodes(ReadNodeStatus())
+        tasks = Counter[str]()
+        for answer in filter(None, answers.values()):
+            tasks.update(answer.tasks)
         work = self._stewarded()
         nodes = [self._node(node, answers.get(node), work) for node in sorted(self.core.ownership.members)]
         nodes = [node for node in nodes if node.state != State.LEFT]
@@ -142,16 +147,16 @@ class Overview:
             "node": self.core.me,
             "nodes": nodes,
             "slots": self.core.config.slots,
-            "tasks": tasks,
+            "tasks": dict(tasks),
             "tasks_per_s": round(sum(node.load.get("tasks_per_s", 0.0) for node in nodes), 1),
             "records_per_s": round(sum(node.load.get("records_per_s", 0.0) for node in nodes), 1),
-            "backlog": tasks.get("pending", 0),
+            "backlog": tasks["pending"],
             "as_of": instant(wall_ms()),
             "warnings": list(map(sentence, health.concerns)),
             "health": health,
         }
 
-    def node(self, node: NodeId, answer: Any) -> Node:
+    def node(self, node: NodeId, answer: NodeStatus | None) -> Node:
         return self._node(node, answer, self._stewarded())
 
     def _stewarded(self) -> Counter[NodeId | None]:
@@ -161,9 +166,10 @@ class Overview:
             work.update(self.core.stewards_in(region))
         return work
 
-    def _node(self, node: NodeId, answer: Any, work: Mapping[NodeId | None, int]) -> Node:
+    def _node(self, node: NodeId, answer: NodeStatus | None, work: Mapping[NodeId | None, int]) -> Node:
         member = self.core.ownership.members[node]
-        facts = self.core.steward.leasing.facts.get(node)
+        facts = self._host.node_facts.get(node)
+        roles, drain = member.meta.roles or NODE_ROLES, answer.drain if answer else None
         return Node(
             id=node,
             name=member.meta.name,
@@ -171,7 +177,7 @@ class Overview:
             region=member.meta.region,
             zone=member.meta.zone,
             addresses={"http": member.meta.http, "mesh": member.address, "join": member.meta.join},
-            load=answer["load"] if answer else {},
+            load=answer.load if answer else {},
             slots=work.get(node, 0),
             version=member.meta.version,
             boot=member.boot,
@@ -180,11 +186,9 @@ class Overview:
             ready=member.meta.ready,
             paused=facts.paused if facts else False,
             reason=member.meta.reason or None,
-            draining=member.meta.weight == 0
-            if "store" in (member.meta.roles or NODE_ROLES)
-            else bool(answer and answer.get("drain")),
-            roles=list(member.meta.roles or NODE_ROLES),
-            drain=msgspec.convert(answer["drain"], DrainProgress) if answer and answer.get("drain") else None,
+            draining=member.meta.weight == 0 if "store" in roles else drain is not None,
+            roles=list(roles),
+            drain=drain,
         )
 
     def find(self, ref: str, *, also: Collection[NodeId] = ()) -> NodeId:

@@ -1,32 +1,37 @@
-"""The mesh and its nodes: status, warnings, plugins, probes; pause, drain and forget a node."""
+"""/v1/cluster: the mesh as this node sees it. /v1/plugins: its sources and sinks. /healthz and /readyz: probes."""
 
 import asyncio
 from collections.abc import Iterable
 
 from aiohttp import web
 
+from collect_node.schema.cluster import Cluster, Health, MeshHealth, MeshOverview
+from node.api.context import ANONYMOUS, Caller
+from node.api.response import JSON, NDJSON, Reply
+from node.api.route import get
+from node.calls import find_handlers
 from node.problems import refuse
 from node.service import Host, Metric, Service
-from node.services.cluster import routes
 from node.services.cluster.metrics import metrics_of
 from node.services.cluster.nodes import Nodes
 from node.services.cluster.overview import HISTORY_STEP
 from node.services.cluster.tenant_view import TenantView
+from plugins.registry import PluginInfo
 
 PROBES = ("/healthz", "/readyz", "/metrics")
 
 
-class Cluster(Service):
-    routes = routes.ROUTES
+class ClusterService(Service):
+    tag = "mesh"
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         self._nodes = Nodes(host)
         self._tenants = TenantView(host, self._nodes.overview)
-        self.parts = (self._nodes, self._tenants, host.health, host.registry)
-        self.calls = {**self._nodes.operations(), "tenant-status": self._tenants.status}
+        self.route_owners = (self._nodes,)
+        self.calls = find_handlers(self._nodes, self._nodes.overview, self._tenants)
         if "api" not in host.config.node.roles:
-            self.guards = (*self.guards, self._only_probes)
+            self.guards = (self._only_probes,)
 
     async def _only_probes(self, request: web.Request) -> None:
         if request.path not in PROBES:
@@ -44,3 +49,48 @@ class Cluster(Service):
             self._nodes.check()
             self._tenants.record()
             await asyncio.sleep(HISTORY_STEP)
+
+    @get("/v1/cluster", role="viewer", scope="tenant")
+    async def read_cluster(self, caller: Caller) -> Cluster:
+        """Get the members, slots, task counts and throughput of the mesh."""
+        if caller.tenant is not None:
+            return await self._tenants.overview(caller.tenant)
+        return await self._nodes.overview.cluster()
+
+    @get("/v1/overview", role="viewer", scope="tenant")
+    async def read_overview(self, caller: Caller) -> MeshOverview:
+        """Get the same as /v1/cluster, plus ten minutes of records per second and the tasks furthest behind."""
+        mesh = self._nodes.overview
+        reading = mesh.overview() if caller.tenant is None else self._tenants.overview(caller.tenant)
+        overview, lagging = await asyncio.gather(reading, mesh.behind(caller.tenant))
+        overview.behind = lagging
+        return overview
+
+    @get("/v1/health", role="viewer", scope="tenant", answers={200: MeshHealth, 503: MeshHealth})
+    async def read_health(self, caller: Caller) -> Reply[MeshHealth]:
+        """Get the health of the mesh: what is wrong, since when, what it means, and what to do.
+
+        The status is 503 if some tasks cannot continue, so that a probe need not read the body.
+        """
+        health = (await self.read_cluster(caller)).health
+        assert health is not None
+        return Reply(health, status=503 if health.state == "failing" else 200)
+
+    @get("/v1/plugins", role="viewer", scope="shared", answer_media=(JSON, NDJSON))
+    async def list_plugins(self) -> list[PluginInfo]:
+        """List the plugins of this node."""
+        return self.host.registry.describe()
+
+    @get("/healthz", name="healthz", tag="probes", open=True, strict=False)
+    async def check_liveness(self) -> Health:
+        """Check that the process is alive."""
+        return Health(status="ok")
+
+    @get("/readyz", name="readyz", tag="probes", open=True, strict=False, answers={200: Health, 503: Health})
+    async def check_readiness(self, caller: Caller) -> Reply[Health]:
+        """Check that the node takes work. If not, the status is 503, and a token of the mesh also gets the reasons."""
+        ready, reasons = self.host.health.readiness()
+        if caller is ANONYMOUS or caller.tenant is not None:
+            reasons = []  # they name folders on the host
+        health = Health(status="ready" if ready else "not ready", reasons=reasons)
+        return Reply(health, status=200 if ready else 503)

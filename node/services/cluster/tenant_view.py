@@ -6,11 +6,12 @@ Node load and the reasons behind the mesh's health are left out, because they re
 import asyncio
 from collections import Counter, deque
 from itertools import pairwise, zip_longest
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from collect_node.schema.cluster import Concern, MeshHealth, MeshOverview, Node
+from node.calls import Call, handles
 from node.clock import boottime
 from node.service import Host
 from node.services.cluster.health import judge_health
@@ -34,13 +35,27 @@ class Sample(NamedTuple):
     records: Counter[str]
 
 
+class TenantStatus(msgspec.Struct):
+    """One node's part of a tenant's view. `tasks`: state -> count. `history`: records per second, oldest first."""
+
+    tasks: dict[str, int]
+    load: dict[str, float]
+    history: list[float]
+
+
+class ReadTenantStatus(Call[TenantStatus], name="tenant-status"):
+    """Any node -> all nodes: report the tasks and rates of one tenant."""
+
+    tenant: str
+
+
 class TenantView:
     def __init__(self, host: Host, mesh: Overview) -> None:
         self._host, self._mesh = host, mesh
         self._samples = deque([self._sample()], maxlen=STEPS + 1)
 
     def _sample(self) -> Sample:
-        counters, runs = self._host.core.steward.results.counters, Counter[str]()
+        counters, runs = self._host.run_counters, Counter[str]()
         for (tenant, _), number in counters.runs.items():
             runs[tenant] += number
         return Sample(boottime(), runs, counters.records["written"].copy())
@@ -49,33 +64,31 @@ class TenantView:
         """Call it every `STEP` seconds."""
         self._samples.append(self._sample())
 
-    async def status(self, arguments: dict[str, Any]) -> Any:
-        """For another node: this node's part of the tenant's status."""
-        tenant, counts = arguments["tenant"], await self._host.counts.read_for_users()
-        samples = list(self._samples)
-        return {
-            "tasks": {state: number for (owner, state), number in counts.items() if owner == tenant},
-            "load": _rates(tenant, samples[-2:][0], self._sample()),
-            "history": [_rates(tenant, *pair)["records_per_s"] for pair in pairwise(samples)],
-        }
+    @handles
+    async def _report_status(self, call: ReadTenantStatus) -> TenantStatus:
+        counts, samples = await self._host.counts.read_for_users(), list(self._samples)
+        return TenantStatus(
+            tasks={state: number for (owner, state), number in counts.items() if owner == call.tenant},
+            load=_rates(call.tenant, samples[-2:][0], self._sample()),
+            history=[_rates(call.tenant, *pair)["records_per_s"] for pair in pairwise(samples)],
+        )
 
     async def overview(self, tenant: str) -> MeshOverview:
-        live = self._host.core.ownership.live()
         mesh, answers = await asyncio.gather(
-            self._mesh.cluster(), self._host.rpc.call_all(live, "tenant-status", {"tenant": tenant})
+            self._mesh.cluster(), self._host.ask_live_nodes(ReadTenantStatus(tenant))
         )
         parts = {str(node): answer for node, answer in answers.items() if answer}
-        tasks = sum((Counter(part["tasks"]) for part in parts.values()), Counter[str]())
-        newest_first = zip_longest(*(reversed(part["history"]) for part in parts.values()), fillvalue=0.0)
+        tasks = sum((Counter(part.tasks) for part in parts.values()), Counter[str]())
+        newest_first = zip_longest(*(reversed(part.history) for part in parts.values()), fillvalue=0.0)
         health = self._health(tenant, mesh.health)
         return MeshOverview(
             id=mesh.id,
             node=mesh.node,
-            nodes=[_node(node, parts.get(node.id, {})) for node in mesh.nodes],
+            nodes=[_node(node, parts.get(node.id)) for node in mesh.nodes],
             slots=mesh.slots,
             tasks=dict(tasks),
-            tasks_per_s=sum(part["load"]["tasks_per_s"] for part in parts.values()),
-            records_per_s=sum(part["load"]["records_per_s"] for part in parts.values()),
+            tasks_per_s=sum(part.load["tasks_per_s"] for part in parts.values()),
+            records_per_s=sum(part.load["records_per_s"] for part in parts.values()),
             backlog=tasks["pending"],
             as_of=mesh.as_of,
             warnings=[concern.what for concern in health.concerns],
@@ -114,5 +127,5 @@ def _rates(tenant: str, before: Sample, after: Sample) -> dict[str, float]:
     }
 
 
-def _node(node: Node, part: dict[str, Any]) -> Node:
-    return msgspec.structs.replace(node, load=part.get("load", {}), reason=None, drain=None)
+def _node(node: Node, part: TenantStatus | None) -> Node:
+    return msgspec.structs.replace(node, load=part.load if part else {}, reason=None, drain=None)

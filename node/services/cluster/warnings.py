@@ -4,8 +4,8 @@ A node that leaves may come back. Until an operator forgets it, it still counts 
 that pause during a network partition.
 """
 
+from collections import Counter
 from collections.abc import Iterable
-from typing import Any
 
 from structlog import get_logger
 
@@ -51,21 +51,13 @@ LASTING = 2
 """Consecutive checks, a few seconds apart, before a shortage is logged. A new member briefly lacks copies."""
 
 
-def told(short: MissingCopies) -> dict[str, Any]:
-    """One node's part, as plain data for the others."""
-    return {"slots": short.slots, "dead": short.dead, "copying": short.copying}
-
-
-def shortage_concerns(core: Core, parts: Iterable[Any]) -> list[Concern]:
+def shortage_concerns(core: Core, reports: Iterable[MissingCopies]) -> list[Concern]:
     """Concerns about missing copies, built from the reports of all nodes that answered."""
-    slots, dead, copying = 0, dict[NodeId, int](), dict[NodeId, int]()
-    for part in parts:
-        if not part:
-            continue
-        slots += part["slots"]
-        for found, told_of in ((dead, part["dead"]), (copying, part["copying"])):
-            for node, count in told_of.items():
-                found[NodeId(node)] = found.get(NodeId(node), 0) + count
+    slots, dead, copying = 0, Counter[NodeId](), Counter[NodeId]()
+    for report in reports:
+        slots += report.slots
+        dead.update(report.dead)
+        copying.update(report.copying)
     if not slots:
         return []
     what = f"{slots:,} slots with data have fewer than {core.copies.wanted(slot_in(core.config.region, 0))} copies"

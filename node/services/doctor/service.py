@@ -7,16 +7,11 @@ import shutil
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
-
-import msgspec
-from aiohttp import web
 
 from collect_node.schema.cluster import Diagnosis
 from gossip.identity import NodeId
-from node.api.request import check_parameters
-from node.api.response import json_answer
-from node.api.route import Route, part
+from node.api.route import get
+from node.calls import Call, find_handlers, handles
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import Host, Service
@@ -28,29 +23,20 @@ ROOT_RETRY_INTERVAL = 5.0
 """Seconds between attempts to use a dropped root again."""
 
 
-async def read(request: web.Request) -> web.Response:
-    check_parameters(request)
-    return json_answer(await part(request, Doctor).diagnoses())
+class ExamineNode(Call[Examination], name="examine"):
+    """Any node -> all nodes: examine the host and the connections to the other members."""
+
+
+class ReadClock(Call[float], name="time"):
+    """An examined node -> the others: report the time, in Unix seconds."""
 
 
 class Doctor(Service):
-    routes = (
-        Route(
-            method="GET",
-            path="/v1/doctor",
-            handler=read,
-            name="read_doctor",
-            about="Checks ports, clocks, disks and versions of all live nodes. Each finding has a remedy.",
-            tag="mesh",
-            role="viewer",
-            answers={200: list[Diagnosis]},
-        ),
-    )
+    tag = "mesh"
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
-        self.parts = (self,)
-        self.calls = {"examine": self._examine, "time": _time}
+        self.calls = find_handlers(self)
 
     def warnings(self) -> Iterable[str]:
         for root, cause in self.host.health.root_errors.items():
@@ -61,26 +47,27 @@ class Doctor(Service):
             await asyncio.sleep(ROOT_RETRY_INTERVAL)
             await self.host.health.recover_roots()
 
-    async def diagnoses(self) -> list[Diagnosis]:
-        found = await asyncio.gather(*map(self._examination, sorted(self.host.core.ownership.live())))
-        examined = [each for each in found if isinstance(each, Examination)]
-        return [*(each for each in found if isinstance(each, Diagnosis)), *diagnose(examined)]
+    @get("/v1/doctor", role="viewer")
+    async def read_doctor(self) -> list[Diagnosis]:
+        """Check the ports, clocks, disks and versions of all live nodes. Each finding has a remedy."""
+        results = await asyncio.gather(*map(self._examination, sorted(self.host.core.ownership.live())))
+        examined = [result for result in results if isinstance(result, Examination)]
+        return [*(result for result in results if isinstance(result, Diagnosis)), *diagnose(examined)]
 
     async def _examination(self, node: NodeId) -> Examination | Diagnosis:
         name = self.host.core.ownership.members[node].meta.name
         try:
-            return msgspec.convert(
-                await self.host.rpc.call(node, "examine", {}, timeout=2 * WITHIN), Examination
-            )
+            return await self.host.rpc.call(node, ExamineNode(), timeout=2 * WITHIN)
         except (NoAnswer, Refused, OSError) as error:
             what = f"{name} was not examined: {error}"
             return Diagnosis(
                 check="nodes", state="warning", what=what, remedy="look at its log and its version"
             )
 
-    async def _examine(self, _: dict[str, Any]) -> Any:
+    @handles
+    async def _examine_node(self, _: ExamineNode) -> Examination:
         host, facts = self.host, self.host.health.facts()
-        found = Examination(
+        examination = Examination(
             name=facts.name,
             version=host.version,
             free_bytes=shutil.disk_usage(host.data).free,
@@ -95,9 +82,9 @@ class Doctor(Service):
             root_errors=facts.root_errors,
         )
         await asyncio.gather(
-            *(self._probe(node, found) for node in host.core.ownership.live() - {host.core.me})
+            *(self._probe(node, examination) for node in host.core.ownership.live() - {host.core.me})
         )
-        return msgspec.to_builtins(found)
+        return examination
 
     async def _probe(self, node: NodeId, into: Examination) -> None:
         """The other node reads its clock before this one does, so a slow answer never looks like a wrong clock."""
@@ -105,14 +92,14 @@ class Doctor(Service):
         try:
             with contextlib.suppress(Refused):  # the node is reachable, but did not report its time
                 into.skew[member.meta.name] = (
-                    await self.host.rpc.call(node, "time", {}, timeout=WITHIN) - time.time()
+                    await self.host.rpc.call(node, ReadClock(), timeout=WITHIN) - time.time()
                 )
         except NoAnswer:
             into.unreached[member.meta.name] = member.address
 
-
-async def _time(_: dict[str, Any]) -> float:
-    return time.time()
+    @handles
+    async def _read_clock(self, _: ReadClock) -> float:
+        return time.time()
 
 
 def _days_left(certificate: Path | None) -> float | None:

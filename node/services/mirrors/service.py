@@ -4,12 +4,12 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-import msgspec
 from structlog import get_logger
 
 from collect_node.plugin import CollectError
+from node.calls import MirrorFindings, VerifyMirror, find_handlers, handles
 from node.config.stores import MIRRORS
 from node.problems import refuse
 from node.service import Host, Metric, Service
@@ -37,7 +37,7 @@ class Stores(Service):
 
             self._stores["rabbitmq"] = rabbitmq.Broker(host, stores["rabbitmq"])
         self._failures: dict[str, str] = {}
-        self.calls = {"verify-store": self._verify}
+        self.calls = find_handlers(self)
 
     async def run(self) -> None:
         running = {asyncio.create_task(self._keep(name)) for name in self._stores}
@@ -112,9 +112,9 @@ class Stores(Service):
             with contextlib.suppress(CollectError, OSError):
                 await asyncio.wait_for(store.close(), PATIENCE)
 
-    async def _verify(self, arguments: dict[str, Any]) -> Any:
-        """Compare some slots of this steward with a mirror."""
-        name = arguments["store"]
+    @handles
+    async def _verify_mirror(self, call: VerifyMirror) -> MirrorFindings:
+        name = call.store
         mirror = self._stores.get(name)
         if not isinstance(mirror, Mirror):
             raise refuse(
@@ -122,10 +122,9 @@ class Stores(Service):
             )
         try:
             async with self._connected(name) as store:
-                found, after = await mirror.verify(store, arguments["after"], repair=arguments["repair"])
+                return MirrorFindings(*await mirror.verify(store, call.after, repair=call.repair))
         except (CollectError, OSError) as error:
             raise refuse(503, "store", f"[stores.{name}]: {_reason(error)}") from None
-        return {"findings": msgspec.to_builtins(found), "next": after}
 
 
 def _reason(error: BaseException) -> str:

@@ -1,5 +1,5 @@
 """The web page of the mesh. Every node serves it.
 
-routes.py   /, /page/... and /v1/sessions
+service.py  /, /page/... and /v1/sessions
 files/      the page itself: ES modules that use the public API, without a build
 """

@@ -1,8 +1,72 @@
-"""The web page of the mesh, which every node serves, and its sign-in codes and sessions."""
+"""/ and /page/...: the web page. /v1/sessions: browser sign-in.
 
+The page only shows what the API returns, and only runs code from these files: its policy forbids anything else.
+"""
+
+from pathlib import Path
+
+from aiohttp import web
+
+from collect_node.schema.access import SessionCode, SessionKey
+from collect_node.schema.tasks import Problem
+from node.api.response import json_answer
+from node.api.route import delete, get, post
+from node.api.sessions import CODE_LIFE, SESSIONS, cookie_name
 from node.service import Service
-from node.services.page import routes
+
+FILES = {path.name: path for path in Path(__file__).with_name("files").iterdir()}
+MEDIA = ("text/html", "text/css", "text/javascript", "image/svg+xml")
+POLICY = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+    "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+    "require-trusted-types-for 'script'; trusted-types 'none'",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "Cache-Control": "no-cache",
+}
 
 
 class Page(Service):
-    routes = routes.ROUTES
+    tag = "page"
+
+    @get("/", open=True, strict=False, answer_media=MEDIA)
+    async def read_page(self) -> web.StreamResponse:
+        """Get the web page of the mesh."""
+        return await self.read_page_file("index.html")
+
+    @get("/page/{file}", open=True, strict=False, answers={200: str, 404: Problem}, answer_media=MEDIA)
+    async def read_page_file(self, file: str) -> web.StreamResponse:
+        """Get a file of the web page. These files contain no data of the mesh."""
+        if file not in FILES:
+            raise web.HTTPNotFound
+        return web.FileResponse(FILES[file], headers=POLICY)
+
+    @post("/v1/sessions/codes", role="viewer", scope="shared", status=201)
+    async def create_session_code(self, request: web.Request) -> SessionCode:
+        """Create a code that replaces the token for one request. `collect open` uses it.
+
+        Send the code as `Authorization: Code CODE` within two minutes.
+        """
+        return SessionCode(code=request.app[SESSIONS].issue_code(request), expires_in=CODE_LIFE)
+
+    @post("/v1/sessions", role="viewer", scope="shared", answers={201: SessionKey})
+    async def create_session(self, request: web.Request) -> web.Response:
+        """Sign a browser in with a cookie. The session expires after 12 hours without use.
+
+        The cookie is valid only together with the key, sent as `X-Collect-Session`.
+        """
+        cookie, key = request.app[SESSIONS].open(request)
+        answer = json_answer(SessionKey(key=key), status=201)
+        answer.set_cookie(
+            cookie_name(request), cookie, httponly=True, samesite="Strict", secure=request.secure
+        )
+        return answer
+
+    @delete("/v1/sessions", role="viewer", scope="shared", answers={204: None})
+    async def delete_session(self, request: web.Request) -> web.Response:
+        """End the session of this browser."""
+        request.app[SESSIONS].close(request.cookies.get(cookie_name(request), ""))
+        answer = web.Response(status=204)
+        answer.del_cookie(cookie_name(request))
+        return answer

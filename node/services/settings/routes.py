@@ -1,21 +1,28 @@
-"""/v1/config: the settings of the whole mesh."""
+"""/v1/config: shows and changes the settings of the mesh, and asks all members about them."""
 
+import hashlib
 from collections.abc import Mapping
-from functools import partial
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple, TypeVar
 
+import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from collect_node.schema.cluster import SettingList, SettingRevision, SettingValue
-from node.api.context import CALLER, record_change
-from node.api.request import check_parameters, if_match, parameter_flag, read_table
-from node.api.response import json_answer
-from node.api.route import IF_MATCH, Parameter, Route, part
-from node.runtime.settings import MeshSettings
-from node.services.settings.members import SettingMembers
+from collect_node.schema.cluster import NodeRevision, SettingList, SettingRevision, SettingValue
+from gossip.member import State
+from node.api.context import Caller, record_change
+from node.api.request import IfMatch
+from node.api.response import Reply
+from node.api.route import delete, get, patch, post, put
+from node.api.signature import From, Param
+from node.calls import Call, handles
+from node.problems import invalid
+from node.service import Host
 from node.services.settings.view import SettingsView
 from node.spec.model import Section
+from node.spec.problems import Problems
+
+T = TypeVar("T")
 
 Lasts = Annotated[
     float,
@@ -45,137 +52,138 @@ class RollbackBody(Section):
     revision: Annotated[int, Meta(ge=0)]
 
 
-def _view(request: web.Request) -> SettingsView:
-    return SettingsView(part(request, SettingMembers).host, admin=request[CALLER].role == "admin")
+class ReadAppliedRevision(Call[tuple[int, str]], name="settings-revision"):
+    """Any node -> all nodes: report the revision, and a digest of the values that the node applies."""
 
 
-def _answer(request: web.Request, value: Any) -> web.Response:
-    return json_answer(value, headers={"ETag": f'"{part(request, MeshSettings).revision}"'})
+class CheckSettings(Call[list[tuple[str, str]]], name="settings-check"):
+    """Any node -> the others: list pointer and message of each new value that the node cannot use."""
+
+    json: bytes
 
 
-async def listing(request: web.Request) -> web.Response:
-    check_parameters(request)
-    nodes = await part(request, SettingMembers).revisions()
-    values = _view(request).values()
-    return _answer(
-        request, SettingList(revision=part(request, MeshSettings).revision, settings=values, nodes=nodes)
-    )
+class ChangeRequest(NamedTuple):
+    """What all requests that change settings have in common."""
+
+    request: web.Request
+    caller: Caller
+    if_revision: IfMatch
+    plan: Annotated[bool, Param("Show what would change, and change nothing.")] = False
 
 
-async def read(request: web.Request) -> web.Response:
-    check_parameters(request)
-    return _answer(request, _view(request).value(request.match_info["key"]))
+Change = Annotated[ChangeRequest, From(ChangeRequest)]
 
 
-async def history(request: web.Request) -> web.Response:
-    check_parameters(request, "key")
-    return _answer(request, _view(request).history(request.query.get("key")))
+class SettingRoutes:
+    """Every answer has the current revision as its ETag."""
 
+    tag = "settings"
 
-async def put(request: web.Request) -> web.Response:
-    check_parameters(request, "plan")
-    body, _ = await read_table(request, SettingBody)
-    known = _view(request).value(request.match_info["key"])
-    return await _change(request, {known.key: body.value}, body.expires)
+    def __init__(self, host: Host) -> None:
+        self._host, self._settings = host, host.settings
 
+    @get("/v1/config", role="viewer")
+    async def list_settings(self, caller: Caller) -> Reply[SettingList]:
+        """List all settings, and the revision that each node applies."""
+        nodes, values = await self._list_node_revisions(), self._open_view(caller).values()
+        return self._add_etag(SettingList(revision=self._settings.revision, settings=values, nodes=nodes))
 
-async def unset(request: web.Request) -> web.Response:
-    check_parameters(request, "plan")
-    return await _change(request, {_view(request).value(request.match_info["key"]).key: None})
+    @get("/v1/config/history", role="viewer")
+    async def list_setting_revisions(
+        self, caller: Caller, key: str | None = None
+    ) -> Reply[list[SettingRevision]]:
+        """List the last 100 revisions of the settings, the newest first.
 
+        Args:
+            key: List only the revisions that changed this key.
+        """
+        return self._add_etag(self._open_view(caller).history(key))
 
-async def patch(request: web.Request) -> web.Response:
-    check_parameters(request, "plan")
-    body, _ = await read_table(request, SettingsBody)
-    return await _change(request, body.changes, body.expires)
+    @get("/v1/config/{key}", role="viewer", problems=(404,))
+    async def read_setting(self, key: str, caller: Caller) -> Reply[SettingValue]:
+        """Get one setting."""
+        return self._add_etag(self._open_view(caller).value(key))
 
+    @put("/v1/config/{key}", role="admin", problems=(404, 412, 503))
+    async def set_setting(self, key: str, body: SettingBody, change: Change) -> Reply[SettingRevision]:
+        """Change a setting on all nodes."""
+        setting = self._open_view(change.caller).value(key)
+        return await self._apply_change(change, {setting.key: body.value}, body.expires)
 
-async def rollback(request: web.Request) -> web.Response:
-    """A rollback is a new revision. It does not restore temporary changes."""
-    check_parameters(request, "plan")
-    body, _ = await read_table(request, RollbackBody)
-    return await _change(request, part(request, MeshSettings).back_to(body.revision))
+    @delete("/v1/config/{key}", role="admin", problems=(404, 412, 422, 503))
+    async def unset_setting(self, key: str, change: Change) -> Reply[SettingRevision]:
+        """Reset a setting to its default."""
+        return await self._apply_change(change, {self._open_view(change.caller).value(key).key: None})
 
+    @patch("/v1/config", role="admin", problems=(412, 503))
+    async def change_settings(self, body: SettingsBody, change: Change) -> Reply[SettingRevision]:
+        """Change several settings: all of them, or none."""
+        return await self._apply_change(change, body.changes, body.expires)
 
-async def _change(
-    request: web.Request, changes: Mapping[str, Any], lasts: float | None = None
-) -> web.Response:
-    settings, who, expected = part(request, MeshSettings), request[CALLER].name, if_match(request)
-    revision = settings.plan(changes, who=who, lasts=lasts, if_revision=expected)
-    await part(request, SettingMembers).check(changes)
-    if not parameter_flag(request, "plan"):
-        revision = await settings.update(changes, who=who, lasts=lasts, if_revision=expected)
-        made = SettingsView(part(request, SettingMembers).host, admin=False).revision(revision).changes
-        record_change(
-            request, {each.key: each.before for each in made}, {each.key: each.after for each in made}
+    @post("/v1/config/rollback", role="admin", problems=(404, 412, 503))
+    async def roll_back_settings(self, body: RollbackBody, change: Change) -> Reply[SettingRevision]:
+        """Go back to the values of an earlier revision.
+
+        A rollback is a new revision. It does not restore temporary changes.
+        """
+        return await self._apply_change(change, self._settings.back_to(body.revision))
+
+    def _open_view(self, caller: Caller) -> SettingsView:
+        return SettingsView(self._host, admin=caller.role == "admin")
+
+    def _add_etag(self, value: T) -> Reply[T]:
+        return Reply(value, {"ETag": f'"{self._settings.revision}"'})
+
+    async def _apply_change(
+        self, change: ChangeRequest, values: Mapping[str, Any], lasts: float | None = None
+    ) -> Reply[SettingRevision]:
+        who, expected = change.caller.name, change.if_revision
+        revision = self._settings.plan(values, who=who, lasts=lasts, if_revision=expected)
+        await self._check_on_other_nodes(values)
+        if not change.plan:
+            revision = await self._settings.update(values, who=who, lasts=lasts, if_revision=expected)
+            edits = SettingsView(self._host, admin=False).revision(revision).changes
+            before, after = (
+                {edit.key: edit.before for edit in edits},
+                {edit.key: edit.after for edit in edits},
+            )
+            record_change(change.request, before, after)
+        return self._add_etag(self._open_view(change.caller).revision(revision))
+
+    async def _list_node_revisions(self) -> list[NodeRevision]:
+        answers = await self._host.ask_live_nodes(ReadAppliedRevision())
+        _, own_digest = await self._report_revision(ReadAppliedRevision())
+        nodes = []
+        for member in self._host.core.ownership.members.values():
+            if member.state is not State.LEFT:
+                revision, digest = answers.get(member.id) or (None, None)
+                nodes.append(
+                    NodeRevision(name=member.meta.name, revision=revision, in_step=digest == own_digest)
+                )
+        return sorted(nodes, key=lambda node: node.name)
+
+    @handles
+    async def _report_revision(self, _: ReadAppliedRevision) -> tuple[int, str]:
+        settings = self._settings
+        settings.refresh()
+        stamps = sorted(
+            (key, each.stamp) for key, each in settings.current.items() if key not in settings.rejected
         )
-    return _answer(request, _view(request).revision(revision))
+        return settings.revision, hashlib.blake2b(msgspec.msgpack.encode(stamps), digest_size=8).hexdigest()
 
+    async def _check_on_other_nodes(self, changes: Mapping[str, Any]) -> None:
+        """Raise Refused 422 if another live node cannot use a value. It may have another version, or other plugins."""
+        core, problems = self._host.core, Problems()
+        names = {node: core.ownership.members[node].meta.name for node in core.ownership.live() - {core.me}}
+        answers = await self._host.rpc.call_all(names, CheckSettings(msgspec.json.encode(changes)))
+        for node, mistakes in answers.items():
+            for pointer, message in mistakes or ():
+                problems.add(pointer, f"node {names[node]} says: {message}")
+        if problems.items:
+            raise invalid(problems.items, "the change")
 
-_reading = partial(Route, method="GET", tag="settings", role="viewer")
-_changing = partial(
-    Route,
-    tag="settings",
-    role="admin",
-    parameters=(Parameter("plan", "Say what would change, and change nothing.", bool), IF_MATCH),
-    answers={200: SettingRevision},
-    problems=(404, 412, 422, 503),
-)
-
-ROUTES = (
-    _reading(
-        path="/v1/config",
-        handler=listing,
-        name="list_settings",
-        about="All settings, and the revision that each node applies.",
-        answers={200: SettingList},
-    ),
-    _reading(
-        path="/v1/config/history",
-        handler=history,
-        name="list_setting_revisions",
-        about="The last 100 revisions of the settings, the newest first.",
-        parameters=(Parameter("key", "Only revisions that changed this key."),),
-        answers={200: list[SettingRevision]},
-    ),
-    _reading(
-        path="/v1/config/{key}",
-        handler=read,
-        name="read_setting",
-        about="One setting.",
-        answers={200: SettingValue},
-        problems=(404,),
-    ),
-    _changing(
-        method="PUT",
-        path="/v1/config/{key}",
-        handler=put,
-        name="set_setting",
-        about="Change a setting on all nodes.",
-        body=SettingBody,
-    ),
-    _changing(
-        method="DELETE",
-        path="/v1/config/{key}",
-        handler=unset,
-        name="unset_setting",
-        about="Reset a setting to its default.",
-    ),
-    _changing(
-        method="PATCH",
-        path="/v1/config",
-        handler=patch,
-        name="change_settings",
-        about="Change several settings: all of them, or none.",
-        body=SettingsBody,
-        problems=(412, 422, 503),
-    ),
-    _changing(
-        method="POST",
-        path="/v1/config/rollback",
-        handler=rollback,
-        name="roll_back_settings",
-        about="Go back to the values of an earlier revision.",
-        body=RollbackBody,
-    ),
-)
+    @handles
+    async def _check_values(self, call: CheckSettings) -> list[tuple[str, str]]:
+        settings, changes = self._settings, msgspec.json.decode(call.json)
+        known = {key: value for key, value in changes.items() if settings.setting_of(key)}
+        return [(item.pointer, item.message) for item in settings.mistakes(known).items]

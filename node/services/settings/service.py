@@ -7,11 +7,11 @@ from typing import Any
 import msgspec
 from structlog import get_logger
 
+from node.calls import ReadPluginSetting, find_handlers, handles
 from node.config.setting import Setting
 from node.security.revisions import Revision, conflicts
 from node.service import Host, Metric, Service
-from node.services.settings import routes
-from node.services.settings.members import SettingMembers
+from node.services.settings.routes import SettingRoutes
 from node.services.settings.view import SettingsView
 
 EVERY = 0.25
@@ -28,21 +28,16 @@ log = get_logger(__name__)
 
 
 class SettingService(Service):
-    routes = routes.ROUTES
     settings = (PLUGINS,)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
-        members = SettingMembers(host)
-        self.parts = (members, host.settings)
-        self.calls = {
-            "settings-revision": members.revision_here,
-            "settings-check": members.check_here,
-            "settings-plugin": self._for_plugin,
-        }
+        self.route_owners = (SettingRoutes(host),)
+        self.calls = find_handlers(self, *self.route_owners)
 
-    async def _for_plugin(self, arguments: dict[str, Any]) -> bytes:
-        return msgspec.json.encode(self.host.settings.get(PLUGINS, arguments["name"]))
+    @handles
+    async def _read_plugin_setting(self, call: ReadPluginSetting) -> bytes:
+        return msgspec.json.encode(self.host.settings.get(PLUGINS, call.name))
 
     async def metrics(self) -> Iterable[Metric]:
         about = "The revision of the settings that this node applies."

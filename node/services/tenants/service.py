@@ -9,12 +9,12 @@ from aiohttp import web
 
 from collect_node.schema.access import QUOTAS
 from collect_node.schema.spec import NAME
-from node.api.route import own_tenant
+from node.api.context import get_caller
+from node.calls import find_handlers
 from node.clock import boottime
 from node.config.tenants import TENANTS
 from node.problems import refuse
 from node.service import Host, Metric, Service
-from node.services.tenants import routes
 from node.services.tenants.tenants import Tenants
 from node.services.tenants.usage import Usage
 from node.spec.tenant_grants import DEFAULT, own_folder
@@ -29,14 +29,13 @@ DISK_SHARE = 0.02
 
 
 class TenantService(Service):
-    routes = routes.ROUTES
     settings = (TENANTS,)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         self._usage = Usage(host)
-        self.parts = (Tenants(host, self._usage),)
-        self.calls = {"tenant-use": self._usage.answer}
+        self.route_owners = (Tenants(host, self._usage),)
+        self.calls = find_handlers(self._usage)
         self.guards = (self._require_tenant,)
         host.settings.listen(TENANTS.prefix, self._apply)
 
@@ -53,7 +52,7 @@ class TenantService(Service):
 
     async def _require_tenant(self, request: web.Request) -> None:
         """A rollback of the settings can remove a tenant and leave its tokens."""
-        own = own_tenant(request)
+        own = get_caller(request).tenant
         if own is not None and own not in self.host.quotas.tenants:
             raise refuse(
                 403, "tenant", f"your token is for the tenant {own!r}, which does not exist on this node"

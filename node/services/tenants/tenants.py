@@ -1,21 +1,33 @@
-"""Creates, changes, shows and deletes tenants."""
+"""/v1/tenants: creates, changes, shows and deletes tenants."""
 
 import time
 from typing import Any
 
 import msgspec
+from aiohttp import web
 
 from collect_node.schema.access import GRANTS, Tenant, TenantPolicy
+from collect_node.schema.tasks import ProblemItem
+from node.api.context import Caller, record_change
+from node.api.request import (
+    NameParam,
+    decode_json,
+    read_body,
+)
+from node.api.route import delete, get, patch, post
 from node.config.tenants import TENANTS
 from node.problems import invalid, refuse
-from node.runtime.sharing import keep
 from node.service import Host
 from node.services.tenants.usage import Usage
 from node.spec.problems import Problems
 from node.spec.tenant_grants import DEFAULT
 
+PATH = "/v1/tenants/{tenant}"
+
 
 class Tenants:
+    tag = "tenants"
+
     def __init__(self, host: Host, usage: Usage) -> None:
         self._host, self._usage = host, usage
 
@@ -28,13 +40,18 @@ class Tenants:
             )
         return found
 
-    async def all(self) -> list[Tenant]:
+    @get("/v1/tenants", role="viewer", scope="tenant")
+    async def list_tenants(self, caller: Caller) -> list[Tenant]:
+        """List the tenants, with their quotas and their use."""
         await self._usage.refresh()
-        return [self._shown(*each) for each in sorted(self._host.quotas.tenants.items())]
+        tenants = sorted(self._host.quotas.tenants.items())
+        return [self._shown(name, policy) for name, policy in tenants if caller.tenant in (None, name)]
 
-    async def get(self, name: str) -> Tenant:
+    @get(PATH, role="viewer", scope="tenant", problems=(404,))
+    async def read_tenant(self, tenant: NameParam) -> Tenant:
+        """Get one tenant, with its quotas and its use."""
         await self._usage.refresh()
-        return self._shown(name, self.policy(name))
+        return self._shown(tenant, self.policy(tenant))
 
     def _shown(self, name: str, policy: TenantPolicy) -> Tenant:
         held = self._host.quotas.exhausted(name)
@@ -43,17 +60,28 @@ class Tenants:
             used.pop("storage", None)  # it is not measured then
         return Tenant(name=name, policy=policy, used=used, held=None if held is None else str(held))
 
-    async def create(self, name: str, given: dict[str, Any], *, who: str) -> Tenant:
-        """Raises Refused 409, 422."""
-        if name in self._host.quotas.tenants:
-            raise refuse(
-                409, "name-taken", f"the tenant {name} exists; `collect tenant set {name}` changes it"
-            )
-        return await self._store(name, given, who)
+    @post(PATH, role="admin", status=201, body=TenantPolicy, problems=(409, 412, 422, 503))
+    async def create_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
+        """Create a tenant.
 
-    async def change(self, name: str, given: dict[str, Any], *, who: str) -> Tenant:
-        """None resets a key to its default. Raises Refused 404, 422."""
-        return await self._store(name, msgspec.to_builtins(self.policy(name)) | given, who)
+        From now on its new tasks use only its own folder, public addresses, its own secrets, and what you name here.
+        """
+        table = await _read_policy_table(request)
+        if tenant in self._host.quotas.tenants:
+            raise refuse(
+                409, "name-taken", f"the tenant {tenant} exists; `collect tenant set {tenant}` changes it"
+            )
+        created = await self._store(tenant, table, caller.name)
+        record_change(request, None, created.policy)
+        return created
+
+    @patch(PATH, role="admin", body=TenantPolicy, problems=(404, 412, 422, 503))
+    async def change_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
+        """Change what a tenant may use. Keys that the body omits keep their values, and null removes a quota."""
+        table, before = await _read_policy_table(request), self.policy(tenant)
+        changed = await self._store(tenant, msgspec.to_builtins(before) | table, caller.name)
+        record_change(request, before, changed.policy)
+        return changed
 
     async def _store(self, name: str, given: dict[str, Any], who: str) -> Tenant:
         policy = _checked(name, given)
@@ -61,23 +89,33 @@ class Tenants:
         await self._usage.refresh()
         return self._shown(name, policy)
 
-    async def delete(self, name: str, *, who: str) -> Tenant:
-        """Revokes its tokens too, so that no later tenant of this name inherits them. Raises Refused 404, 409."""
-        tenant = await self.get(name)
-        tasks = sum(answer.of(name).kept for answer in self._usage.answers.values())
-        if tasks and name != DEFAULT:
-            remedy = f"delete them first; `collect list --tenant {name}` names them"
-            raise refuse(409, "has-tasks", f"the tenant {name} still has tasks, {tasks:,} in all: {remedy}")
-        access = self._host.access
-        revoked = [
-            msgspec.structs.replace(record, withdrawn=True)
-            for record in access.all(time.time())
-            if record.tenant == name
-        ]
-        if revoked:
-            await keep(self._host.membership, lambda enrollment: enrollment.share(access, *revoked))
-        await self._host.settings.update({TENANTS.prefix + name: None}, who=who)
-        return tenant
+    @delete(PATH, role="admin", problems=(404, 409, 412, 422, 503))
+    async def delete_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
+        """Delete a tenant that has no tasks.
+
+        Its tokens are revoked, so that no later tenant of this name inherits them. Its folder and its secrets stay.
+        """
+        deleted = await self.read_tenant(tenant)
+        tasks = sum(answer.of(tenant).kept for answer in self._usage.answers.values())
+        if tasks and tenant != DEFAULT:
+            remedy = f"delete them first; `collect list --tenant {tenant}` names them"
+            raise refuse(409, "has-tasks", f"the tenant {tenant} still has tasks, {tasks:,} in all: {remedy}")
+        tokens = [record for record in self._host.access.all(time.time()) if record.tenant == tenant]
+        if tokens:
+            revoked = [msgspec.structs.replace(record, withdrawn=True) for record in tokens]
+            await self._host.share_records(self._host.access, *revoked)
+        await self._host.settings.update({TENANTS.prefix + tenant: None}, who=caller.name)
+        record_change(request, deleted.policy, None)
+        return deleted
+
+
+async def _read_policy_table(request: web.Request) -> dict[str, Any]:
+    table = decode_json(await read_body(request) or b"{}")
+    if not isinstance(table, dict):
+        raise invalid(
+            [ProblemItem(pointer="", message='expected a table, such as {"weight": 3}')], "the tenant"
+        )
+    return table
 
 
 def _checked(name: str, given: dict[str, Any]) -> TenantPolicy:

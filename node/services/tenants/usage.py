@@ -5,16 +5,16 @@ import contextlib
 import os
 import time
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from collect_node.schema.tasks import TERMINAL
 from gossip.identity import NodeId
+from node.calls import Call, handles
 from node.service import Host
 from node.services.tenants.daily import DailyCounts
-from node.services.tenants.quota_shares import portions
 from node.spec.tenant_grants import DEFAULT, own_folder
 
 DAILY = ("records_per_day", "bytes_per_day")
@@ -36,7 +36,7 @@ class Use(msgspec.Struct, kw_only=True):
 
 
 class NodeUse(msgspec.Struct):
-    """The answer to the call "tenant-use". `folder`: the fingerprint of the default root, which nodes may share."""
+    """All tenants' use of one node. `folder`: the fingerprint of the default root, which nodes may share."""
 
     day: int
     folder: str
@@ -44,6 +44,10 @@ class NodeUse(msgspec.Struct):
 
     def of(self, tenant: str) -> Use:
         return self.tenants.get(tenant) or Use()
+
+
+class ReadTenantUse(Call[NodeUse], name="tenant-use"):
+    """Every node -> all nodes, while some tenant has a quota: report what each tenant uses."""
 
 
 class Usage:
@@ -61,19 +65,20 @@ class Usage:
 
     # ---- this node
 
-    async def answer(self, _: dict[str, Any]) -> Any:
+    @handles
+    async def _report_use(self, _: ReadTenantUse) -> NodeUse:
         counts = await self._host.counts.read()
         self.count_today()
-        found = {tenant: self._use(tenant) for tenant in self._quotas.tenants}
+        uses = {tenant: self._use(tenant) for tenant in self._quotas.tenants}
         for (tenant, state), number in counts.items():
-            if tenant in found:
-                found[tenant].kept += number
-                found[tenant].tasks += 0 if state in TERMINAL else number
+            if tenant in uses:
+                uses[tenant].kept += number
+                uses[tenant].tasks += 0 if state in TERMINAL else number
         for item in self._table.items():
-            if item.tenant in found:
-                found[item.tenant].running += item.jobs
+            if item.tenant in uses:
+                uses[item.tenant].running += item.jobs
         folder = self._host.health.roots.get(DEFAULT, (False, ""))[1]
-        return msgspec.to_builtins(NodeUse(self.daily.today(), folder, found))
+        return NodeUse(self.daily.today(), folder, uses)
 
     def _use(self, tenant: str) -> Use:
         return Use(
@@ -87,7 +92,7 @@ class Usage:
     def count_today(self) -> None:
         """Add what was read since the last call."""
         self.daily.today()
-        counters, me = self._host.core.steward.results.counters, self._table.me
+        counters, me = self._host.run_counters, self._table.me
         for quota, totals in zip(DAILY, (counters.records["read"], counters.read_bytes), strict=True):
             for tenant, total in totals.items():
                 more, self._counted[tenant, quota] = total - self._counted[tenant, quota], total
@@ -107,10 +112,10 @@ class Usage:
     async def refresh(self) -> None:
         """Ask all live nodes. If one does not answer, its last answer counts, and all nodes keep their portions."""
         async with self._asking:
-            answers = await self._host.rpc.call_all(self._host.core.ownership.live(), "tenant-use", {})
+            answers = await self._host.ask_live_nodes(ReadTenantUse())
             for node, answer in answers.items():
                 if answer is not None:
-                    self._hear(node, msgspec.convert(answer, NodeUse))
+                    self._hear(node, answer)
             self.answers = {node: self.answers[node] for node in answers if node in self.answers}
             for tenant, policy in self._quotas.tenants.items():
                 self._quotas.counted(tenant, self.total(tenant))
@@ -141,7 +146,9 @@ class Usage:
         nodes = sorted(self.answers)
         uses, me = [self.answers[node].of(tenant) for node in nodes], nodes.index(self._table.me)
         turn = int(time.time() // TURN)
-        portion = portions(quota, [use.running for use in uses], [use.waits for use in uses], turn=turn)[me]
+        portion = divide_quota(quota, [use.running for use in uses], [use.waits for use in uses], turn=turn)[
+            me
+        ]
         left = quota - sum(max(use.portion, use.running) for at, use in enumerate(uses) if at != me)
         self._allowed[tenant] = min(portion, self._portions.get(tenant, 0), left)
         self._portions[tenant] = portion
@@ -155,6 +162,24 @@ class Usage:
             elif policy.running is not None:
                 limits[tenant] = min(policy.running, self._allowed.get(tenant, 0))
         self._table.backlog.limit(limits, self._table.items())
+
+
+def divide_quota(quota: int, running: Sequence[int], waits: Sequence[bool], *, turn: int) -> list[int]:
+    """Divide a number of running jobs among the nodes that schedule them.
+
+    Nodes without waiting work keep what they run. The others share the rest evenly. If no work waits, all share the
+    rest, so that new work starts at once. `turn` decides which node gets the remainder.
+
+    Every node computes the same shares from the same answers. Answers differ in age, so a node first announces its
+    share to the others. It then uses only as much of it as the others have left. While all nodes reach each other, the
+    sum of the running jobs therefore stays within the quota.
+    """
+    shares = [0 if waiting else jobs for jobs, waiting in zip(running, waits, strict=True)]
+    takers = [node for node, waiting in enumerate(waits) if waiting] or range(len(waits))
+    each, remainder = divmod(max(0, quota - sum(shares)), len(takers))
+    for place, node in enumerate(takers):
+        shares[node] += each + ((place + turn) % len(takers) < remainder)
+    return shares
 
 
 def _size(folder: Path) -> int:

@@ -31,6 +31,8 @@ HANDED_IN: dict[tuple[type, str], Callable[..., Any]] = {
 """Methods of another object that a constructor was given."""
 ASKING = frozenset({"ask_slot", "_ask", "call"})
 """Methods that take the name of an operation of another node."""
+GATHERING = frozenset({"call_all", "ask_live_nodes", "collect_outcomes"})
+"""Methods that ask many nodes, and do not pass their refusals on."""
 
 Known = tuple[Any, type | None]
 """A function and the class that it is a method of."""
@@ -91,6 +93,8 @@ class _Walk:
         if isinstance(node, ast.Try) and any(map(self._swallows, node.handlers)):
             for part in (*node.handlers, *node.orelse, *node.finalbody):
                 yield from self._of(part)
+            return
+        if isinstance(node, ast.Call) and getattr(node.func, "attr", None) in GATHERING:
             return
         if isinstance(node, ast.Assign):
             for target, value in _assigned(node):

@@ -293,7 +293,7 @@ async def test_an_event_id_of_another_start_resets(client: Client, after: str) -
 
 
 async def test_an_idle_stream_beats(http: ClientSession, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.services.events.routes.HEARTBEAT_INTERVAL", 0.01)
+    monkeypatch.setattr("node.services.events.HEARTBEAT_INTERVAL", 0.01)
     async with http.get("/v1/events?scope=node&task=none", timeout=ClientTimeout(total=10)) as response:
         assert response.content_type == "text/event-stream"
         assert await response.content.readuntil(b"\n\n") == b": heartbeat\n\n"

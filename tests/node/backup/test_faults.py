@@ -69,8 +69,8 @@ async def test_a_node_drills_after_ten_minutes_then_weekly_and_soon_after_a_fail
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = Mock(return_value=0.0)
-    monkeypatch.setattr("node.services.backup.backups.boottime", clock)
-    monkeypatch.setattr("node.services.backup.backups.INTERVAL", 0.01)
+    monkeypatch.setattr("node.services.backup.service.boottime", clock)
+    monkeypatch.setattr("node.services.backup.service.INTERVAL", 0.01)
     (folder := tmp_path / "share").mkdir()
     async with backed_up(tmp_path, str(folder)) as client:
 
@@ -94,7 +94,7 @@ async def test_a_node_drills_after_ten_minutes_then_weekly_and_soon_after_a_fail
 
 
 async def test_the_backup_heals_after_faults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.services.backup.backups.MOST_LAG", 0.1)
+    monkeypatch.setattr("node.services.backup.service.MOST_LAG", 0.1)
     monkeypatch.setattr("node.services.backup.shipper.MOST_WAITING", 1)
     folder = tmp_path / "share"
     async with backed_up(tmp_path, str(folder)) as client:

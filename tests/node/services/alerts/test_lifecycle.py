@@ -11,8 +11,8 @@ from msgspec.structs import asdict, replace
 from collect_node.schema.alerts import AlertDelivery, AlertExample, AlertGroup, AlertStatus, Silence
 from node.error_summary import common_part
 from node.services.alerts import lifecycle
-from node.services.alerts.log import AlertEntry
 from node.services.alerts.messages import summary
+from node.services.alerts.store import AlertEntry
 from node.services.alerts.symptoms import Symptom, grouped, merged
 
 GROUP = AlertGroup(id="x", tenant="t", rule="failed", cause="no route")

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from node.calls import find_handlers
 from node.core.protocol.jobs import Counts
 from node.services.alerts import stalls
 from node.services.alerts.scan import Scan
@@ -41,7 +42,7 @@ async def watch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     async with host_of(desk, tmp_path) as host:
         host.settings.declare(SETTINGS)
         scan = Scan(host)
-        host.rpc.serve({"alert-idle-time": scan.stalls.report_idle_time})
+        host.rpc.serve(find_handlers(scan.stalls))
         yield Watch(desk, scan)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from node.services.audit import chain as chains
 from node.services.audit.chain import Chain
-from node.services.audit.journal import Filter, Journal
+from node.services.audit.journal import Journal, ReadAuditEntries
 from tests.node.services.audit.test_chain import DAY, entry
 
 
@@ -44,6 +44,6 @@ async def test_entries_wait_for_a_full_disk(tmp_path: Path, monkeypatch: pytest.
     journal._entries.extend([entry(1), entry(2)])
     with monkeypatch.context() as full:
         full.setattr(chains, "_write", refuse)
-        assert await journal.last(Filter()) == []
+        assert await journal.last(ReadAuditEntries()) == []
     journal._entries.append(entry(3))
-    assert [each.at for each in await journal.last(Filter())] == ["0001", "0002", "0003"]
+    assert [each.at for each in await journal.last(ReadAuditEntries())] == ["0001", "0002", "0003"]

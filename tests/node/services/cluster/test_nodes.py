@@ -8,9 +8,11 @@ import pytest
 
 from gossip.identity import NodeId
 from gossip.member import Member, State
+from node.calls import find_handlers
 from node.problems import Refused
 from node.services.cluster import nodes as nodes_module
-from node.services.cluster.nodes import Nodes
+from node.services.cluster.nodes import DrainBody, Nodes
+from node.services.cluster.overview import ReadNodeStatus
 from node.services.cluster.warnings import absent_concerns
 from tests.node.core.harness import Desk, member, run_all, settle
 from tests.node.host import host_of
@@ -48,7 +50,7 @@ def retired() -> list[NodeId]:
 async def nodes(desk: Desk, retired: list[NodeId], tmp_path: Path) -> AsyncIterator[Nodes]:
     async with host_of(desk, tmp_path, retire=retired.append) as host:
         made = Nodes(host)
-        host.rpc.serve(made.operations())
+        host.rpc.serve(find_handlers(made, made.overview))
         yield made
 
 
@@ -72,10 +74,10 @@ async def test_a_node_that_has_left_is_forgotten_by_name(
     desk: Desk, nodes: Nodes, retired: list[NodeId]
 ) -> None:
     desk.join(member("a"), stopped("b", "berlin"))
-    assert (await nodes.forget("berlin")).id == B
+    assert (await nodes.forget_node("berlin")).id == B
     assert retired == [B]
     with pytest.raises(Refused) as caught:
-        await nodes.forget("berlin")
+        await nodes.forget_node("berlin")
     assert caught.value.problem.status == 404, "it is forgotten"
 
 
@@ -84,7 +86,7 @@ async def test_an_ambiguous_name_is_refused_with_both_ids(
 ) -> None:
     desk.join(member("a"), stopped("b", "berlin"), stopped("c", "berlin"), member("berlin"))
     with pytest.raises(Refused, match="more than one node is called 'berlin': b, berlin"):
-        await nodes.forget("berlin")
+        await nodes.forget_node("berlin")
     assert retired == []
     (warning,) = absent_concerns(desk.core)
     assert warning.remedy.endswith("`collect drain b --forget`")
@@ -96,7 +98,7 @@ async def test_a_node_that_gossip_no_longer_knows_is_forgotten_by_its_id(
     desk.join(member("a"))
     (warning,) = absent_concerns(desk.core)
     assert warning.what == "node b has left"
-    assert (await nodes.forget("b")).id == B
+    assert (await nodes.forget_node("b")).id == B
     assert retired == [B]
 
 
@@ -109,7 +111,7 @@ async def test_a_name_wins_over_the_beginning_of_an_id(
     desk.join(member("a"), msgspec.structs.replace(named, state=State.DEAD))
     monkeypatch.setattr(nodes_module, "FORGET_WITHIN", 0.0)
     assert B in desk.core.leases.maps.members
-    await nodes.forget("b")
+    await nodes.forget_node("b")
     assert retired == [NodeId("c")]
 
 
@@ -123,8 +125,8 @@ async def test_a_drain_that_the_disk_refuses_changes_nothing(
 
     monkeypatch.setattr(nodes_module, "replace_file", full)
     with pytest.raises(Refused, match=r"No space left on device.*nothing was changed\. Free some") as caught:
-        await nodes.control("a", "drain")
+        await nodes.drain_node("a", DrainBody())
     assert caught.value.problem.status == 507
     assert not desk.core.copies.draining
     assert not desk.core.executor.paused
-    assert (await nodes.overview.status({}))["drain"] is None
+    assert (await nodes.overview.report_status(ReadNodeStatus())).drain is None

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from gossip.member import Member, State
+from node.calls import find_handlers
 from node.services.cluster import health
 from node.services.cluster.overview import Overview
 from tests.node.core.harness import Desk, member
@@ -91,6 +92,6 @@ async def test_the_history_of_all_nodes_is_added_up(tmp_path: Path) -> None:
     async with host_of(desks[0], tmp_path / "a", wire) as one, host_of(desks[1], tmp_path / "b", wire) as two:
         views = [Overview(host, no_drain) for host in (one, two)]
         for host, view, past in ((one, views[0], [1.0, 2.0, 3.0]), (two, views[1], [10.0])):
-            host.rpc.serve({"status": view.status, "history": view.history})
+            host.rpc.serve(find_handlers(view))
             view._past.extend(past)
         assert (await views[0].overview()).history == [1.0, 2.0, 13.0]

@@ -9,9 +9,10 @@ import pytest
 
 from collect_node import Client
 from collect_node.schema.cluster import Diagnosis
+from node.calls import handles
 from node.execution.roots import MARKER
 from node.services.doctor.diagnosis import Examination, diagnose
-from node.services.doctor.service import _days_left
+from node.services.doctor.service import ReadClock, _days_left
 from tests.node.running import RunningNode, ready
 from tests.scenarios.mesh import until
 
@@ -47,14 +48,15 @@ def test_a_fault_is_found(fault: dict[str, Any], told: str) -> None:
 
 
 async def test_real_nodes_are_compared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def ahead(_: dict[str, Any]) -> float:
+    @handles
+    async def ahead(_doctor: object, _: ReadClock) -> float:
         return time.time() + 3600
 
     monkeypatch.setattr("node.services.doctor.service.WITHIN", 30)
     with closing(RunningNode(tmp_path)) as one:
         async with Client([one.url]) as client:
             await client.store_secret("EARLY", "its value")
-            monkeypatch.setattr("node.services.doctor.service._time", ahead)
+            monkeypatch.setattr("node.services.doctor.service.Doctor._read_clock", ahead)
             with closing(RunningNode(tmp_path, "second", join=one.token)) as other:
                 await ready(one.app, other.app)
                 found = {

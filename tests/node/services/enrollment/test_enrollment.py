@@ -12,7 +12,8 @@ from node.problems import Refused
 from node.security.keyring import KeyRing
 from node.security.keys import new_cluster_key
 from node.security.roster import Roster
-from node.services.enrollment.admission import Admission
+from node.services.enrollment import EnrollmentService
+from node.service import Host
 
 
 async def test_clients_do_not_repeat_a_rotation_that_the_disk_refuses() -> None:
@@ -22,8 +23,8 @@ async def test_clients_do_not_repeat_a_rotation_that_the_disk_refuses() -> None:
         raise OSError(28, "No space left on device")
 
     membership = cast(Membership, SimpleNamespace(alive=True, keep=keep))
-    admission = Admission(NodeId("a"), membership, Roster(), KeyRing(new_cluster_key()))
+    service = EnrollmentService(cast(Host, SimpleNamespace(membership=membership)))
     with pytest.raises(Refused, match=r"is in effect, but .*: No space left") as caught:
-        await admission.rotate()
+        await service.rotate_join_key()
     assert caught.value.problem.status not in connection.FAILOVER_STATUSES
     assert caught.value.problem.state_changed

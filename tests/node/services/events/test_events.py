@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 
 from gossip.identity import NodeId
+from node.calls import CallHandler
 from node.runtime.calls import Rpc
 from node.runtime.events import MEMORY, Event, EventStream
-from node.services.events import events as module
-from node.services.events.events import MeshEvents
+from node.services import events as module
+from node.services.events import MeshEvents, PollEvents
 from tests.node.wire import Wire
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
@@ -29,13 +30,13 @@ class Mesh:
             self.start(node)
 
     def start(self, node: NodeId, boot: int = 1) -> None:
-        async def answer(arguments: dict[str, Any]) -> Any:
+        async def answer(call: PollEvents) -> Any:
             if node in self.garbage:
                 return {"epoch": 7, "events": [["task"]]}
-            return await events.recent(arguments)
+            return await events.poll_events(call)
 
         rpc = self.wire.nodes[node] = CountingRpc(self, node)
-        rpc.serve({"events": answer})
+        rpc.serve({"events": CallHandler(PollEvents, answer)})
         events = self.nodes[node] = MeshEvents(EventStream(), f"{node}{boot}", self.live, rpc)
 
     def live(self) -> frozenset[NodeId]:
@@ -50,10 +51,10 @@ class CountingRpc(Rpc):
         super().__init__(me, mesh.wire.sender(me))
         self._mesh = mesh
 
-    async def call(self, to: NodeId, operation: str, arguments: dict[str, Any], *, timeout: float) -> Any:  # type: ignore[override]  # noqa: ASYNC109
-        assert timeout > module.PATIENCE, "the other node may hold the question for so long"
+    async def call(self, *arguments: Any, **options: Any) -> Any:
+        assert options["timeout"] > module.PATIENCE, "the other node may hold the question for so long"
         self._mesh.questions += 1
-        return await super().call(to, operation, arguments, timeout=timeout)
+        return await super().call(*arguments, **options)
 
 
 @pytest.fixture

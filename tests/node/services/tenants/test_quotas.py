@@ -14,7 +14,7 @@ from collect_node.schema.access import TenantPolicy
 from node.problems import Refused
 from node.runtime.quotas import DAY, Quotas
 from node.services.tenants.daily import DailyCounts
-from node.services.tenants.quota_shares import portions
+from node.services.tenants.usage import divide_quota
 from tests.node.running import RunningNode, over, ready
 from tests.node.services.tenants.conftest import SMALL, YEARLY, change, create
 from tests.node.transport.kit import until
@@ -63,8 +63,8 @@ async def test_a_used_up_quota_holds_all_work(
 async def test_a_tenant_cannot_fill_the_mesh_with_tokens_and_secrets(
     node: RunningNode, owner: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.services.secrets.routes.OF_A_TENANT", 1)
-    monkeypatch.setattr("node.services.access.tokens.OF_A_TENANT", 1)
+    monkeypatch.setattr("node.services.secrets.MAX_SECRETS_PER_TENANT", 1)
+    monkeypatch.setattr("node.services.access.tokens.MAX_TOKENS_PER_TENANT", 1)
     async with Client([node.url], await create(owner, "greedy")) as client:
         for value in ("first value", "second value"):
             await client.store_secret("greedy.A", value)
@@ -119,9 +119,9 @@ def test_new_tasks_count_once_however_late_the_mesh_counts_them(counted: int) ->
 
 
 def test_portions_go_where_work_waits_and_take_turns() -> None:
-    assert portions(6, [0, 0, 0], [False] * 3, turn=0) == [2, 2, 2]
-    assert portions(6, [1, 2, 0], [False, True, False], turn=0) == [1, 5, 0]
-    assert [portions(1, [1, 0], [True, True], turn=turn) for turn in (0, 1)] == [[1, 0], [0, 1]]
+    assert divide_quota(6, [0, 0, 0], [False] * 3, turn=0) == [2, 2, 2]
+    assert divide_quota(6, [1, 2, 0], [False, True, False], turn=0) == [1, 5, 0]
+    assert [divide_quota(1, [1, 0], [True, True], turn=turn) for turn in (0, 1)] == [[1, 0], [0, 1]]
 
 
 async def test_daily_counts_outlast_a_restart_and_end_at_midnight(

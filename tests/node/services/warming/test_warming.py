@@ -10,7 +10,7 @@ from collect_node import Client
 from collect_node.schema.access import TenantPolicy
 from node.app import App
 from node.core.scheduling.task import LiveTask
-from node.services.warming import service
+from node.services import warming as service
 from tests.node.core.harness import spec
 from tests.node.host import host_of
 from tests.node.running import local_config, ready

@@ -1,4 +1,8 @@
-"""Decides which runs are about to start, and which nodes prepare for them."""
+"""Prepares nodes for scheduled runs that are about to start.
+
+A job of the kind "warm" starts a worker, loads the plugins and lets the source connect. It has no lease and leaves no
+fact. If it fails, or is lost, the run does the same work itself.
+"""
 
 import asyncio
 import itertools

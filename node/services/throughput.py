@@ -1,15 +1,22 @@
-"""Keeps this node's counts in rings, and adds up the rings of all nodes."""
+"""/v1/history: the throughput of the last 30 days, so that no chart begins empty.
+
+Each node keeps its own counts in rings. A dead node's counts are missing until the node is back.
+"""
 
 import asyncio
 import contextlib
 import time
-from typing import Any
+from collections.abc import Sequence
+from operator import add
+from typing import Annotated, Literal
 
 import msgspec
 
+from node.api.route import get
+from node.api.signature import Param
+from node.calls import Call, find_handlers, handles
 from node.core.task_view import instant
-from node.service import Host
-from node.services.throughput.ring import Ring
+from node.service import Host, Service
 from state.storage.durable import replace_file
 
 FILE, VERSION = "history", 1
@@ -18,6 +25,31 @@ SPANS = {"hour": (STEP, 720), "day": (60, 1440), "month": (3600, 720)}
 """Name -> seconds of a step, and the number of steps."""
 SERIES = ("records", "bytes", "dead_letters", "runs", "failed_runs")
 SAVE_EVERY = 300.0
+
+Span = Annotated[Literal["hour", "day", "month"], Param(error="must be hour, day or month")]
+
+
+class Ring(msgspec.Struct):
+    """Sums per time step; the oldest steps are dropped.
+
+    `step`: seconds. `length`: steps that are kept. `sums`: steps since 1970 -> a sum for each series.
+    """
+
+    step: int
+    length: int
+    sums: dict[int, list[int]] = {}
+
+    def add(self, at: float, amounts: Sequence[int]) -> None:
+        number = int(at // self.step)
+        if number not in self.sums:
+            self.sums = {known: sums for known, sums in self.sums.items() if known >= number - self.length}
+        self.sums[number] = list(map(add, self.sums.get(number, [0] * len(amounts)), amounts))
+
+
+class ReadRing(Call[list[tuple[int, list[int]]]], name="history-ring"):
+    """Any node -> all nodes: list each step of one ring with its sums."""
+
+    span: str
 
 
 class History(msgspec.Struct, kw_only=True):
@@ -33,9 +65,13 @@ class History(msgspec.Struct, kw_only=True):
     missing: list[str]
 
 
-class Recorder:
+class ThroughputService(Service):
+    tag = "mesh"
+
     def __init__(self, host: Host) -> None:
-        self._host, self._path = host, host.data / FILE
+        super().__init__(host)
+        self.calls = find_handlers(self)
+        self._path = host.data / FILE
         self._rings = {span: Ring(*shape) for span, shape in SPANS.items()}
         self._counted = [0] * len(SERIES)
         self._unsaved = False
@@ -58,7 +94,7 @@ class Recorder:
 
     def record(self, at: float) -> None:
         """Attribute everything counted since the last call to the time `at`."""
-        counters = self._host.core.steward.results.counters
+        counters = self.host.run_counters
         written, dead = (counters.records[kind].total() for kind in ("written", "dead"))
         failed = sum(number for (_, state), number in counters.runs.items() if state == "failed")
         counted = [written, counters.read_bytes.total(), dead, counters.runs.total(), failed]
@@ -73,15 +109,26 @@ class Recorder:
                 replace_file(self._path, msgspec.json.encode((VERSION, self._rings)))
                 self._unsaved = False
 
-    async def part(self, arguments: dict[str, Any]) -> Any:
-        """For another node: pairs of a step and its sums."""
-        return list(self._rings[arguments["span"]].sums.items())
+    @handles
+    async def _read_ring(self, call: ReadRing) -> list[tuple[int, list[int]]]:
+        return list(self._rings[call.span].sums.items())
 
-    async def history(self, span: str, now: float) -> History:
-        """The history ends at the last count that all nodes have made, so its last step may be shorter."""
-        ownership, (step, length) = self._host.core.ownership, SPANS[span]
+    @get("/v1/history", role="viewer")
+    async def read_history(self, span: Span = "hour") -> History:
+        """Get records, bytes and runs per second, by region.
+
+        An hour has steps of five seconds, a day of a minute, and a month of an hour.
+
+        Args:
+            span: How far back the history goes; by default an hour.
+        """
+        return await self.build_history(span, time.time())
+
+    async def build_history(self, span: str, now: float) -> History:
+        """Add up the rings of all nodes. The last step may be shorter: it ends at the last count that all have made."""
+        ownership, (step, length) = self.host.core.ownership, SPANS[span]
         metas = {node: ownership.members[node].meta for node in ownership.live()}
-        parts = await self._host.rpc.call_all(metas, "history-ring", {"span": span})
+        parts = await self.host.rpc.call_all(metas, ReadRing(span))
         end = int(now - 1) // STEP * STEP
         first = (end - 1) // step - length + 1
         regions = {meta.region: {name: [0.0] * length for name in SERIES} for meta in metas.values()}

@@ -1,0 +1,272 @@
+"""/v1/events: changes of tasks and nodes, as server-sent events. Each node publishes to `node.runtime.events`.
+
+An event id is "<epoch>.<number>"; the epoch names one start of one node, and one of its two streams: what it learns
+itself (`scope=node`), and what all nodes learn (`scope=cluster`). A client that comes back with an id of this epoch
+gets what it missed. With any other id it gets a `reset` event first: it must fetch the current state again, because
+this node cannot know what it missed. A comment at the start, and every 15 s, shows that the connection is alive.
+
+While a client listens to the cluster, and for a minute afterwards, this node polls every live node for new events. The
+other node holds each request until something happens there. Member events come only from this node's own view, because
+the other nodes would report the same changes.
+"""
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import AsyncIterator, Callable
+from typing import Annotated, Any, Literal
+
+import msgspec
+from aiohttp import web
+
+from collect_node.client.sse import HEARTBEAT, encode_frame, build_frame
+from gossip.identity import NodeId
+from node.api.context import CONTEXT, Caller
+from node.api.response import EVENTS
+from node.api.route import get
+from node.api.signature import Param
+from node.calls import Call, find_handlers, handles
+from node.problems import Refused
+from node.runtime.calls import NoAnswer, Rpc
+from node.runtime.events import Event, EventStream
+from node.service import Host, Service
+
+OF_EVERY_NODE = ("member", "settings", "settings-conflict", "reset")
+"""Kinds of events that each node generates on its own. They are not passed on."""
+PATIENCE = 10.0
+"""Seconds for which a node holds a request for events. The asking node waits twice as long."""
+PAUSE = 1.0
+"""Seconds between two checks of the members, and after an unanswered request."""
+LINGER = 60.0
+"""Seconds for which the mesh is followed after the last listener has gone."""
+MOST = 500
+"""Maximum events in one answer."""
+FIRST = 1.0
+"""Seconds to wait for all nodes to report their position before a stream begins."""
+HEARTBEAT_INTERVAL = 15.0
+"""Seconds without an event after which a comment is sent; proxies cut idle connections after 30 to 60."""
+FOR_ALL = ("member", "reset")
+"""Any other event reaches a tenant only if it names the tenant."""
+END: Any = object()
+
+
+class Recent(msgspec.Struct):
+    """`last`: the number of the last event covered. `events`: (kind, data). `gap`: some earlier events were lost."""
+
+    epoch: str
+    last: int
+    events: list[tuple[str, dict[str, Any]]] = []
+    gap: bool = False
+
+
+class PollEvents(Call[Recent], name="events"):
+    """Any node -> all nodes: wait for the events after `after`. With another `epoch`, the answer has no events."""
+
+    epoch: str
+    after: int
+
+
+class MeshEvents:
+    """`own`: the events of this node. `epoch`: names this start of the node. `live`: the live members."""
+
+    def __init__(self, own: EventStream, epoch: str, live: Callable[[], frozenset[NodeId]], rpc: Rpc) -> None:
+        self.own, self.all = own, EventStream()
+        self._me, self.epoch, self._live, self._rpc = rpc.me, epoch, live, rpc
+        self._listeners = 0
+        self._left = 0.0
+        self._attending: asyncio.Task[None] | None = None
+        self._following: dict[NodeId, asyncio.Task[None]] = {}
+        self._begun: dict[NodeId, asyncio.Event] = {}
+
+    async def listen(self, *, after: int | None, task: str | None, mesh: bool) -> AsyncIterator[Event | None]:
+        """Like `EventStream.listen`. `mesh`: include the events of all nodes."""
+        if not mesh:
+            async for event in self.own.listen(after=after, task=task):
+                yield event
+            return
+        self._listeners += 1
+        try:
+            await self._begin()
+            async for event in self.all.listen(after=after, task=task):
+                yield event
+        finally:
+            self._listeners -= 1
+            self._left = asyncio.get_running_loop().time()
+
+    @handles
+    async def poll_events(self, call: PollEvents) -> Recent:
+        if call.epoch != self.epoch:
+            return Recent(self.epoch, self.own.last)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self.own.beyond(call.after), PATIENCE)
+        events = self.own.since(call.after)
+        page = events[:MOST]
+        return Recent(
+            self.epoch,
+            page[-1][0] if page else self.own.last,
+            [(kind, data) for _, kind, data in page if kind not in OF_EVERY_NODE],
+            gap=any(kind == "reset" for _, kind, _ in events),
+        )
+
+    async def close(self) -> None:
+        if self._attending is not None:
+            self._attending.cancel()
+            await asyncio.gather(self._attending, return_exceptions=True)
+
+    # ---- following the others
+
+    async def _begin(self) -> None:
+        """Follow all live nodes, and wait until each has sent its position."""
+        if self._attending is None:
+            self._attending = asyncio.get_running_loop().create_task(self._attend())
+            await asyncio.sleep(0)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(FIRST):
+                for begun in list(self._begun.values()):
+                    await begun.wait()
+
+    async def _attend(self) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            while self._listeners or loop.time() < self._left + LINGER:
+                live = self._live()
+                for node in live - self._following.keys():
+                    self._begun[node] = asyncio.Event()
+                    follow = self._relay() if node == self._me else self._follow(node)
+                    self._following[node] = loop.create_task(follow)
+                for node in self._following.keys() - live:
+                    self._following.pop(node).cancel()
+                    del self._begun[node]
+                    self._lost(node, "it is gone")
+                await asyncio.sleep(PAUSE)
+        finally:
+            self._attending = None  # the next listener starts afresh
+            following = list(self._following.values())
+            self._following.clear()
+            self._begun.clear()
+            self.all.publish("reset", {"reason": "nobody has listened for a while"})
+            for one in following:
+                one.cancel()
+            await asyncio.gather(*following, return_exceptions=True)
+
+    async def _relay(self) -> None:
+        async for event in self.own.listen(after=None, task=None):
+            if event is None:
+                self._begun[self._me].set()
+            else:
+                self.all.publish(event[1], event[2])
+
+    async def _follow(self, node: NodeId) -> None:
+        epoch, after = "", 0
+        while True:
+            try:
+                answer = await self._rpc.call(node, PollEvents(epoch, after), timeout=2 * PATIENCE)
+            except (NoAnswer, Refused):
+                await asyncio.sleep(PAUSE)
+                continue
+            if epoch and (answer.epoch != epoch or answer.gap):
+                self._lost(node, "it restarted" if answer.epoch != epoch else "it was too fast")
+            epoch, after = answer.epoch, answer.last
+            for kind, data in answer.events:
+                self.all.publish(kind, data)
+            self._begun[node].set()
+
+    def _lost(self, node: NodeId, why: str) -> None:
+        self.all.publish("reset", {"node": node, "reason": f"events of node {node} may be missing: {why}"})
+
+
+class Events(Service):
+    tag = "mesh"
+
+    def __init__(self, host: Host) -> None:
+        super().__init__(host)
+        self._events = MeshEvents(host.events, secrets.token_hex(4), host.core.ownership.live, host.rpc)
+        self.calls = find_handlers(self._events)
+
+    async def run(self) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await self._events.close()
+
+    @get("/v1/events", role="viewer", scope="tenant", answer_media=(EVENTS,))
+    async def read_events(
+        self,
+        request: web.Request,
+        caller: Caller,
+        *,
+        scope: Annotated[Literal["node", "cluster"] | None, Param(error="is not a scope")] = None,
+        task: str | None = None,
+        after: str | None = None,
+        last_event: Annotated[str | None, Param(name="Last-Event-ID", where="header")] = None,
+    ) -> web.StreamResponse:
+        """Stream the changes of nodes and tasks as server-sent events.
+
+        By default a node reports the tasks that it stewards (`steward` of a task). The kinds of events are `task` (its
+        `state`), `batch` (when more than 16 small tasks end together: their count and the first), `member`, `settings`,
+        `settings-conflict` and `reset`.
+
+        Args:
+            scope: node: what this node learns (the default); cluster: what all nodes learn (default with `task`).
+            task: Send only the events of the task with this id.
+            after: The same as Last-Event-ID, for clients that cannot set a header.
+            last_event: Resume after the event with this id.
+        """
+        if request.method == "HEAD":
+            return web.Response(content_type=EVENTS)
+        whole_mesh = scope == "cluster" if scope else bool(task)
+        epoch = f"{self._events.epoch}c" if whole_mesh else self._events.epoch
+        last_id = last_event or after
+        last_number = _parse_event_id(epoch, last_id or "")
+        response = web.StreamResponse(headers={"Content-Type": EVENTS, "X-Accel-Buffering": "no"})
+        await response.prepare(request)
+        source = self._events.listen(after=last_number, task=task, mesh=whole_mesh)
+        if caller.tenant is not None:
+            source = _filter_by_tenant(caller.tenant, source)
+        with contextlib.suppress(ConnectionError):  # the client went away
+            if last_id and last_number is None:
+                reason = "the id is from another node or start"
+                await response.write(_encode_event(epoch, 0, "reset", {"reason": reason}))
+            await _forward_events(response, epoch, source, request.app[CONTEXT].closing)
+        return response
+
+
+async def _filter_by_tenant(tenant: str, source: AsyncIterator[Event | None]) -> AsyncIterator[Event | None]:
+    async for event in source:
+        if event is None or event[1] in FOR_ALL or event[2].get("tenant") == tenant:
+            yield event
+
+
+async def _forward_events(
+    response: web.StreamResponse, epoch: str, source: AsyncIterator[Event | None], closing: asyncio.Event
+) -> None:
+    """Send events until either side ends."""
+    stop = asyncio.ensure_future(closing.wait())
+    following: asyncio.Future[Any] = asyncio.ensure_future(anext(source, END))
+    try:
+        while not stop.done():
+            await asyncio.wait(
+                {following, stop}, timeout=HEARTBEAT_INTERVAL, return_when=asyncio.FIRST_COMPLETED
+            )
+            if following.done():
+                item = following.result()
+                if item is END:
+                    return
+                await response.write(_encode_event(epoch, *item) if item else HEARTBEAT)
+                following = asyncio.ensure_future(anext(source, END))
+            elif not stop.done():
+                await response.write(HEARTBEAT)
+    finally:
+        stop.cancel()
+        following.cancel()
+        await asyncio.gather(stop, following, return_exceptions=True)
+
+
+def _parse_event_id(epoch: str, event_id: str) -> int | None:
+    """Return the event's number; None if the id is from another epoch."""
+    id_epoch, _, number = event_id.rpartition(".")
+    return int(number) if id_epoch == epoch and number.isdigit() and number.isascii() else None
+
+
+def _encode_event(epoch: str, number: int, kind: str, data: dict[str, Any]) -> bytes:
+    return encode_frame(build_frame(f"{epoch}.{number}", kind, data))

@@ -1,0 +1,208 @@
+"""/v1/secrets: stores and deletes secrets on all live nodes, and shows which nodes have them.
+
+Values travel in the encrypted calls between nodes, and no answer contains one. `node.execution.secrets` keeps the
+values of one node.
+"""
+
+import contextlib
+from collections.abc import Iterator
+from typing import Annotated
+
+from aiohttp import web
+from msgspec import Meta
+from structlog import get_logger
+
+from collect_node.plugin.hosts import InvalidHost, normalize_host
+from collect_node.schema.access import Secret, SecretChange, TenantPolicy
+from node.api.context import Caller, record_change
+from node.api.request import read_table
+from node.api.route import delete, get, put
+from node.api.signature import From, Param
+from node.calls import Call, find_handlers, handles
+from node.execution.secrets import valid_name
+from node.problems import Refused, bad_parameter, invalid, refuse
+from node.service import Host, Service
+from node.spec.model import Section
+from node.spec.problems import MASK, Problems
+from node.spec.tenant_grants import may_use_secret, owns_secret
+
+log = get_logger(__name__)
+
+TIMEOUT = 5.0
+"""Seconds that a node has to write a secret to its disk."""
+MAX_VALUE_LENGTH = 64 * 1024
+"""Maximum characters in a value. Certificates and keys have a few thousand."""
+MAX_SECRETS_PER_TENANT = 200
+"""Maximum secrets per tenant. Every node sends all others the names and hosts of its secrets."""
+MAX_HOSTS_LENGTH = 4096
+"""Maximum characters in all hosts of a secret together."""
+_HOST_NAME = r"^(?=.{1,253}$)(\*\.)?([\w-]{1,63}\.)*(?![0-9]+$|0[xX][0-9a-fA-F]*$)[\w-]{1,63}$"
+_HOST_FORMS = [{"type": "string", "pattern": _HOST_NAME}, {"format": "ipv4"}, {"format": "ipv6"}]
+"""Describes in OpenAPI what `_is_host_pattern` accepts."""
+
+_Host = Annotated[str, Meta(extra_json_schema={"anyOf": _HOST_FORMS})]
+_NAME = Param(
+    "The name of the secret.",
+    shape=Annotated[str, Meta(pattern=r"^(?!.*(\.hosts|__HOSTS)$)[A-Za-z0-9_.-]{1,64}$")],
+)
+
+
+class SecretBody(Section):
+    """`hosts`: the only hosts that may receive the secret; `*.example.org` means its subdomains. Default: any host."""
+
+    value: Annotated[str, Meta(extra_json_schema={"minLength": 1, "maxLength": MAX_VALUE_LENGTH})]
+    hosts: Annotated[list[_Host], Meta(extra_json_schema={"minItems": 1})] | None = None
+
+
+class StoreSecret(Call[bool], name="secret-store"):
+    """Any node -> all nodes: write a secret to disk. The answer is True."""
+
+    name: str
+    value: str
+    hosts: list[str] | None
+
+
+class DeleteSecret(Call[bool], name="secret-delete"):
+    """Any node -> all nodes: delete a secret. The answer is whether the node had it."""
+
+    name: str
+
+
+def _check_name(name: Annotated[str, _NAME], caller: Caller) -> str:
+    if not valid_name(name):
+        allowed = "1 to 64 letters, digits, _ . -, not ending in .hosts or __HOSTS"
+        raise bad_parameter("name", "is not a valid name for a secret", value=name[:64], allowed=allowed)
+    if caller.tenant is not None and not owns_secret(caller.tenant, name):
+        raise refuse(
+            403, "tenant", f"the secrets of your tenant begin with its name: write {caller.tenant}.{name}"
+        )
+    return name
+
+
+SecretName = Annotated[str, From(_check_name)]
+
+
+class SecretService(Service):
+    tag = "secrets"
+
+    def __init__(self, host: Host) -> None:
+        super().__init__(host)
+        self.calls = find_handlers(self)
+
+    @get("/v1/secrets", role="viewer", scope="tenant")
+    async def list_secrets(self, caller: Caller) -> list[Secret]:
+        """List the secrets of all live nodes, without their values.
+
+        If nodes bind a secret to different hosts, it is listed once per binding. A tenant sees only the secrets that
+        its tasks may use.
+        """
+        policy = self.host.quotas.policy_of(caller.tenant or "") or TenantPolicy()
+        live = self.host.core.ownership.live()
+        holders: dict[tuple[str, tuple[str, ...] | None], list[str]] = {}
+        for node, facts in self.host.node_facts.items():
+            for name in facts.secrets if node in live else ():
+                holders.setdefault((name, facts.bindings.get(name)), []).append(facts.name)
+        return [
+            Secret(name=name, hosts=None if hosts is None else list(hosts), nodes=sorted(nodes))
+            for (name, hosts), nodes in sorted(holders.items(), key=lambda item: (item[0][0], item[1]))
+            if caller.tenant is None or may_use_secret(caller.tenant, policy, name)
+        ]
+
+    @put("/v1/secrets/{name}", role="admin", scope="tenant", body=SecretBody, problems=(422,))
+    async def store_secret(self, name: SecretName, caller: Caller, request: web.Request) -> SecretChange:
+        """Store a secret on all live nodes.
+
+        Every live node writes it to its data directory. `failed` names the nodes that did not.
+        """
+        body = await _read_secret(request)
+        secrets = await self.list_secrets(caller)
+        before = next(({"hosts": secret.hosts} for secret in secrets if secret.name == name), None)
+        if caller.tenant and before is None and len(secrets) >= MAX_SECRETS_PER_TENANT:
+            detail = f"a tenant may store {MAX_SECRETS_PER_TENANT} secrets: delete one first"
+            raise refuse(403, "too-many-secrets", detail)
+        record_change(request, before, {"hosts": body.hosts, "value": MASK})
+        outcomes = await self.host.collect_outcomes(StoreSecret(name, body.value, body.hosts), within=TIMEOUT)
+        return self._summarize_change(name, outcomes)
+
+    @delete("/v1/secrets/{name}", role="admin", scope="tenant", problems=(404,))
+    async def delete_secret(self, name: SecretName) -> SecretChange:
+        """Delete a secret on all live nodes."""
+        outcomes = await self.host.collect_outcomes(DeleteSecret(name), within=TIMEOUT)
+        if all(outcome is False for _, outcome in outcomes):
+            raise refuse(
+                404, "not-found", f"no live node has the secret {name!r}; `collect secrets list` names them"
+            )
+        return self._summarize_change(name, outcomes)
+
+    def _summarize_change(self, name: str, outcomes: list[tuple[str, bool | Exception]]) -> SecretChange:
+        """Report dead nodes as failed too. They keep their old secrets, even after they return."""
+        failed = {node: str(outcome) for node, outcome in outcomes if isinstance(outcome, Exception)}
+        failed |= dict.fromkeys(self.host.list_dead_nodes(), "it is dead; repeat the command when it is back")
+        return SecretChange(
+            name=name, nodes=[node for node, outcome in outcomes if outcome is True], failed=failed
+        )
+
+    @handles
+    async def _store_here(self, call: StoreSecret) -> bool:
+        with self._guard_change(call.name):
+            self.host.secrets.store(call.name, call.value, call.hosts)
+        log.info("a secret was stored", secret=call.name, hosts=call.hosts)
+        return True
+
+    @handles
+    async def _delete_here(self, call: DeleteSecret) -> bool:
+        with self._guard_change(call.name):
+            existed = self.host.secrets.delete(call.name)
+        log.info("a secret was deleted", secret=call.name, found=existed)
+        return existed
+
+    @contextlib.contextmanager
+    def _guard_change(self, name: str) -> Iterator[None]:
+        """Refuse a change that cannot last, and tell the other nodes of it before the caller gets its answer."""
+        if (variable := self.host.secrets.variable(name)) is not None:
+            raise refuse(
+                409, "environment", f"the environment variable {variable} sets it there; change that"
+            )
+        try:
+            yield
+        except OSError as error:
+            raise refuse(507, "not-durable", f"it cannot write to its disk: {error.strerror}") from None
+        finally:
+            self.host.health.tell()
+
+
+async def _read_secret(request: web.Request) -> SecretBody:
+    """Read the body. Errors never echo the input, because it may be the secret value in the wrong place."""
+    try:
+        body, _ = await read_table(request, SecretBody)
+    except Refused as refused:
+        for item in refused.problem.errors:
+            item.value = None
+        raise
+    problems = Problems()
+    if not 0 < len(body.value) <= MAX_VALUE_LENGTH:
+        problems.add("/value", f"must have 1 to {MAX_VALUE_LENGTH} characters", value=MASK)
+    if len(" ".join(body.hosts or ())) > MAX_HOSTS_LENGTH:
+        problems.add(
+            "/hosts",
+            f"has more than {MAX_HOSTS_LENGTH} characters",
+            remedy="use a pattern such as *.example.com",
+        )
+    if body.hosts == []:
+        problems.add("/hosts", "is empty", remedy="name a host, or leave out hosts to allow any")
+    for index, host in enumerate(body.hosts or ()):
+        if not _is_host_pattern(host):
+            remedy = "give a name or an address without scheme, port and path"
+            allowed = ["api.example.com", "*.example.com", "192.0.2.7"]
+            problems.add(f"/hosts/{index}", "is not a host", value=host, allowed=allowed, remedy=remedy)
+    if problems.items:
+        raise invalid(problems.items, "the secret")
+    return body
+
+
+def _is_host_pattern(host: str) -> bool:
+    try:
+        normalize_host(f"x{host[1:]}" if host.startswith("*.") else host, http=True)
+    except InvalidHost:
+        return False
+    return True
