@@ -19,7 +19,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from aiohttp import web
 
-from collect_node.client.sse import HEARTBEAT, encode_frame, build_frame
+from collect_node.client.sse import HEARTBEAT, build_frame, encode_frame
 from gossip.identity import NodeId
 from node.api.context import CONTEXT, Caller
 from node.api.response import EVENTS

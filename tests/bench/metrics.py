@@ -43,7 +43,8 @@ def timed(function):
         spent["seconds"] = before + thread_time() - began
     return call
 
-for kind, name in (RunCounters, "add_bulk"), (RunCounters, "add_progress"), (Tally, "add"), (ThroughputService, "record"):
+counters = (RunCounters, "add_bulk"), (RunCounters, "add_progress"), (Tally, "add"), (ThroughputService, "record")
+for kind, name in counters:
     setattr(kind, name, timed(getattr(kind, name)))
 """
 """The node tells the time in its counters as the count of a plugin."""

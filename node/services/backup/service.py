@@ -148,7 +148,7 @@ class Backup(Service):
         """Have each live node read a slot from its backup, and compare it."""
         return _list_statuses(await self.host.collect_outcomes(DrillBackup(), within=DRILL_TIMEOUT))
 
-    @post("/v1/backup/settings", role="admin", problems=(503,))
+    @post("/v1/backup/settings", role="admin", body_required=True, problems=(503,))
     async def restore_settings(self, body: SettingsBackup) -> list[str]:
         """Merge the settings and access tokens of a backup into this mesh.
 

@@ -44,7 +44,8 @@ def _list_entry_points(route: Route) -> Iterator[Known]:
     signatures: list[RequestSignature] = list(route.signature.nested) if route.signature else []
     for signature in signatures:
         signatures += signature.nested
-        yield signature.function, None
+        if inspect.isfunction(signature.function):
+            yield signature.function, None
     if route.signature and route.strict:
         yield check_parameters, None
     if route.parsed_body:
@@ -155,6 +156,9 @@ class _Walk:
                 return attributes(owner).get(name) if owner is not None else None
             case ast.Call(func=ast.Name(id="part"), args=[_, ast.Name(id=name)]):
                 return _own(self.names.get(name))
+            case ast.Call(func=ast.Attribute(value=ast.Name(id="self"), attr=name)):
+                method = getattr(self.owner, name, None)
+                return _own(_hints(method).get("return")) if inspect.isfunction(method) else None
             case ast.Call(func=ast.Name(id=name)):
                 made = self.names.get(name)
                 if inspect.isfunction(made):

@@ -6,14 +6,10 @@ from typing import Any, cast
 import pytest
 
 from collect_node.client import connection
-from gossip.identity import NodeId
 from node.membership.membership import Membership
 from node.problems import Refused
-from node.security.keyring import KeyRing
-from node.security.keys import new_cluster_key
-from node.security.roster import Roster
-from node.services.enrollment import EnrollmentService
 from node.service import Host
+from node.services.enrollment import EnrollmentService
 
 
 async def test_clients_do_not_repeat_a_rotation_that_the_disk_refuses() -> None:
