@@ -19,8 +19,7 @@ from gossip.identity import NodeId
 from gossip.member import State
 from node.api.app import Guard, Witness
 from node.api.route import Route, find_routes
-from node.calls import find_handlers
-from node.calls import Call
+from node.calls import Call, find_handlers
 from node.config.config import Config
 from node.config.setting import Setting
 from node.core.machine import Core

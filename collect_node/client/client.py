@@ -94,6 +94,7 @@ class Client(Connection):
 
         Raises:
             ProblemError: With status 422 if the spec is invalid. `problem.errors` lists every error.
+
         """
         query: Query = {"durability": durability, "force": force}
         return await self.request("POST", "/v1/tasks", Task, json=spec, query=query, key=key)
@@ -145,6 +146,7 @@ class Client(Connection):
             sort: The sort key, such as "name". A leading minus reverses the order: "-records".
             limit: The size of the page, at most 1000.
             cursor: The field `next` of the previous page.
+
         """
         filters: Query = {"state": list(state), "tenant": tenant, "name": name, "last_run": last_run}
         query = {**filters, "sort": sort, "limit": limit, "cursor": cursor}
@@ -252,6 +254,7 @@ class Client(Connection):
 
         Raises:
             ProblemError: With status 409 if the state of the task does not allow the action.
+
         """
         if action == "delete":
             return await self.delete_task(ref, tenant=tenant, if_match=if_match)
@@ -396,6 +399,7 @@ class Client(Connection):
             expires: Undo the change after this time.
             plan: Only check the change.
             if_match: The expected revision of the settings.
+
         """
         body = {"changes": changes, "expires": expires}
         return await self.request(
@@ -457,6 +461,7 @@ class Client(Connection):
 
         Raises:
             ProblemError: With status 409 if another client holds the lock, or if the renewal came too late.
+
         """
         body = {"ttl": ttl, "holder": holder, **({} if token is None else {"token": token})}
         return await self.request(
@@ -551,6 +556,7 @@ class Client(Connection):
             role: "viewer" can read, "operator" can also change tasks, and "admin" can do everything.
             expires: How long the token is valid. By default, as long as the token that creates it.
             tenant: Restrict the token to this tenant.
+
         """
         body = {"name": name, "role": role, "expires": expires} | ({"tenant": tenant} if tenant else {})
         return await self.request("POST", "/v1/access-tokens", CreatedAccessToken, json=body)
@@ -630,6 +636,7 @@ class Client(Connection):
             until: The latest time, as an RFC 3339 timestamp.
             tenant: Only requests with a token of this tenant.
             limit: The maximum number of entries, at most 1000.
+
         """
         filters: Query = {"who": who, "operation": operation, "on": on, "refused": refused, "tenant": tenant}
         return await self._get(AuditPage, "audit", **filters, since=since, until=until, limit=limit)

@@ -59,6 +59,7 @@ class ProblemError(Exception):
     Attributes:
         problem: The HTTP status, the reason, and each invalid field of the request.
         retry_after: Seconds after which a retry may succeed, or None if the node did not say.
+
     """
 
     def __init__(self, problem: Problem, *, retry_after: float | None = None) -> None:
@@ -93,6 +94,7 @@ class RequestOptions(TypedDict, total=False):
         media: The content type of `body`. The default is JSON.
         key: The Idempotency-Key. A request that changes something gets a random one by default.
         if_match: The revision for the header If-Match.
+
     """
 
     query: Query
@@ -118,6 +120,7 @@ class Connection:
 
     Raises:
         ValueError: `urls` is empty.
+
     """
 
     def __init__(
@@ -181,6 +184,7 @@ class Connection:
         Raises:
             ProblemError: The mesh refused the request.
             Unreachable: No node answered.
+
         """
         headers = self._headers
         if method != "GET":
@@ -323,6 +327,7 @@ class Connection:
         Raises:
             ProblemError: The mesh refused the request.
             Unreachable: No node has answered for three rounds.
+
         """
         failures, broken = 0, False
         while True:

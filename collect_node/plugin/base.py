@@ -59,6 +59,7 @@ class Plugin(ABC, Generic[OptionsT]):
             credentials. If the user changes only these, the task keeps its cursor and its records.
         context: What the node provides. Set by `initialize`.
         options: The options from the task file, with the values of secrets filled in. Set by `initialize`.
+
     """
 
     Options: ClassVar[type[Any]] = PluginOptions
@@ -116,6 +117,7 @@ class Source(Plugin[OptionsT]):
         default_batch_records: Records per batch, unless the task sets `limits.batch_records`.
         source_state: JSON values that `plan` may set: what the plan covers of each part of the source, such as a file.
             Once the run is published, later plans find them in `CollectRequest.source_state`.
+
     """
 
     modes: ClassVar[frozenset[str]] = frozenset({"full"})
@@ -235,6 +237,7 @@ class Sink(Plugin[OptionsT]):
         effect: How often a record is stored if nodes die.
         refuses_at_commit: `commit` may raise `RecordsRefused`. The node then keeps records until they are committed.
         verifiable: Whether the node checks the sink as described above. True if the class overrides `read_history`.
+
     """
 
     modes: ClassVar[frozenset[str]] = frozenset({"append"})
@@ -257,6 +260,7 @@ class Sink(Plugin[OptionsT]):
         Raises:
             RecordError: To refuse one record. Raise it before you accept any record of the batch. The node makes the
                 record a dead letter, and writes the rest of the batch again.
+
         """
 
     @abstractmethod
@@ -265,6 +269,7 @@ class Sink(Plugin[OptionsT]):
 
         Raises:
             PositionMoved: The stored position is another one. Discard the uncommitted records first.
+
         """
 
     async def publish(self, run: RunSummary) -> None:
@@ -319,6 +324,7 @@ class Sink(Plugin[OptionsT]):
             context: Names the task and the run.
             shards: The keys of the shards to look up.
             discard: Also remove the rest of a shard that has lost records, so that `open` finds it empty.
+
         """
         raise NotImplementedError
 
@@ -334,6 +340,7 @@ class AppendSink(Sink[OptionsT]):
 
     Attributes:
         shard: The shard whose records the sink takes. Set by `open`.
+
     """
 
     effect = Effect.AT_LEAST_ONCE
@@ -354,6 +361,7 @@ class Transform(Plugin[OptionsT]):
     Attributes:
         new_fields: Stream -> the fields that go to the sinks for the first time. The run shows them, and later runs
             find them in `PluginContext.known_fields`. To add one, assign a new dict; never change the old one.
+
     """
 
     new_fields: dict[str, list[str]] = {}
@@ -374,6 +382,7 @@ class Transform(Plugin[OptionsT]):
 
         Raises:
             LookupError: No record has the field afterwards. The text gives the reason, such as "a transform drops".
+
         """
         return ""
 

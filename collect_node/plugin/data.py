@@ -164,6 +164,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
             sets it. It keeps the task's counts exact when another node takes over the shard.
         max_cursor: The highest value of the incremental field so far, as a JSON value. If the sink stores it, the
             task's cursor stays exact when another node takes over the shard.
+
     """
 
     position: Position = None

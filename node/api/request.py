@@ -198,6 +198,7 @@ def _select_tenant(caller: Caller, tenant: str | None = None) -> str | None:
 
     Args:
         tenant: Limit the request to this tenant. A tenant's token is always limited to its own tenant.
+
     """
     return caller.tenant or tenant
 
@@ -207,6 +208,7 @@ def _select_owner(caller: Caller, tenant: NameParam = "default") -> str:
 
     Args:
         tenant: The tenant that owns it. Each tenant has its own names.
+
     """
     return caller.tenant or tenant
 

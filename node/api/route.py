@@ -48,6 +48,7 @@ class RouteOptions(TypedDict, total=False):
         name: The operation's id, if it is not the method's name.
         tag: The operation's group in /openapi.json; by default the attribute `tag` of the class.
         strict: False to ignore unknown query parameters.
+
     """
 
     role: Role

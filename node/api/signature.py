@@ -43,6 +43,7 @@ class Param:
         shape: The type for /openapi.json, if the function parses the text itself.
         error: The message for a text that does not match the pattern or the `Literal`.
         required: Describe the parameter as required although the argument has a default.
+
     """
 
     about: str = ""
@@ -76,6 +77,7 @@ class RequestSignature:
         summary: The first paragraph of the docstring.
         description: The rest of the docstring, without `Args:`.
         body: The type of the argument `body`, or None.
+
     """
 
     def __init__(self, function: Callable[..., Any], path_variables: Collection[str]) -> None:

@@ -211,6 +211,7 @@ class Events(Service):
             task: Send only the events of the task with this id.
             after: The same as Last-Event-ID, for clients that cannot set a header.
             last_event: Resume after the event with this id.
+
         """
         if request.method == "HEAD":
             return web.Response(content_type=EVENTS)

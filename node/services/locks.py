@@ -76,6 +76,7 @@ class LockService(Service):
 
         Args:
             token: The token under which the lock is held.
+
         """
         return await self.host.locks.release(tenant, name, token=token)
 

@@ -121,6 +121,7 @@ class ThroughputService(Service):
 
         Args:
             span: How far back the history goes; by default an hour.
+
         """
         return await self.build_history(span, time.time())
 

@@ -51,6 +51,7 @@ class Access(Service):
 
         Args:
             redirect_uri: Where the provider sends the browser afterwards.
+
         """
         return await self._oidc.begin(redirect_uri)
 

@@ -3,9 +3,10 @@
 from collections.abc import Iterator
 
 from collect_node.schema.alerts import AlertExample
-from node.calls import RaiseAlert, handles
+from node.calls import handles
 from node.clock import boottime
 from node.error_summary import common_part
+from node.execution.plugin_calls import RaiseAlert
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import Host

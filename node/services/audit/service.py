@@ -85,6 +85,7 @@ class AuditService(Service):
             refused: List only requests that were refused because of their token or role.
             since: The maximum age of the entries, such as 1d.
             until: List only entries up to this time. Pass the first entry's `at` to page back.
+
         """
         start = "" if since is None else _subtract_age(since)
         call = ReadAuditEntries(

@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from datetime import datetime
 
-import msgspec
 from aiohttp import web
 from prometheus_client.aiohttp import make_aiohttp_handler
 
@@ -11,6 +10,7 @@ from collect_node.schema.tasks import Task
 from node.api.context import Caller
 from node.api.request import TenantFilter
 from node.api.route import get
+from node.calls import ListSortedTasks
 from node.service import Host, Metric, Service
 from node.services.metrics.exposition import Exposition, registry_of
 
@@ -38,16 +38,11 @@ class Metrics(Service):
 
     async def _measure_tasks(self, tenant: str | None) -> list[Metric]:
         core = self.host.core
-        wanted = {
-            "slots": list(core.table.mine),
-            "tenant": tenant,
-            "name": "?*",
-            "sort": "-lag",
-            "limit": MAX_TASKS,
-        }
-        answer = await self.host.rpc.call(core.me, "sorted", wanted, timeout=LIST_TIMEOUT)
-        tasks = msgspec.convert(answer["tasks"], list[Task])
-        more = answer["more"] or len(tasks) > MAX_TASKS
+        call = ListSortedTasks(
+            slots=list(core.table.mine), tenant=tenant, name="?*", sort="-lag", limit=MAX_TASKS
+        )
+        answer = await self.host.rpc.call(core.me, call, timeout=LIST_TIMEOUT)
+        tasks, more = answer.tasks, answer.more or len(answer.tasks) > MAX_TASKS
         return [
             Metric(
                 "collect_task_list_truncated", "gauge", "1 if the node has more tasks than it lists.", more

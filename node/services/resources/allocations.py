@@ -48,6 +48,7 @@ def _identify_permit(key: NameParam, holder: NameParam, tenant: OwningTenant) ->
     Args:
         key: The `rate_key` of the target.
         holder: Your name for the permit.
+
     """
     return Allocation(key=rate_name(tenant, key), holder=holder, expires_in=0)
 

@@ -96,6 +96,7 @@ class SettingRoutes:
 
         Args:
             key: List only the revisions that changed this key.
+
         """
         return self._add_etag(self._open_view(caller).history(key))
 

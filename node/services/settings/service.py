@@ -7,8 +7,9 @@ from typing import Any
 import msgspec
 from structlog import get_logger
 
-from node.calls import ReadPluginSetting, find_handlers, handles
+from node.calls import find_handlers, handles
 from node.config.setting import Setting
+from node.execution.plugin_calls import ReadPluginSetting
 from node.security.revisions import Revision, conflicts
 from node.service import Host, Metric, Service
 from node.services.settings.routes import SettingRoutes

@@ -198,6 +198,8 @@ def attributes(owner: type) -> dict[str, type]:
             match value:
                 case ast.Name(id=name):
                     kind = hints.get(name)
+                case ast.Attribute(value=ast.Name(id="host"), attr=name):
+                    kind = attributes(Host).get(name)
                 case ast.Call(func=ast.Name(id=name)):
                     kind = names.get(name)
                 case _:
