@@ -26,9 +26,9 @@ from node.core.machine import Core
 from node.core.protocol.jobs import Job, Report
 from node.core.protocol.messages import NodeFacts
 from node.core.scheduling.run_counters import RunCounters
-from node.execution.memory import MemoryLimits
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
+from node.execution.watchdog import MemoryLimits
 from node.membership.membership import Membership
 from node.problems import Refused
 from node.runtime.calls import NoAnswer, Operation, Rpc

@@ -17,7 +17,7 @@ import msgspec
 
 from collect_node.plugin import Permanent, Plugin, Sink, Source, Transform
 from collect_node.plugin.base import find_fault
-from collect_node.plugin.options import nearest, schema
+from plugins.option_decoding import nearest, schema
 
 OWN = "collect-node"
 BASES: dict[str, type[Plugin]] = {"collector": Source, "sink": Sink, "transform": Transform}

@@ -13,8 +13,8 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Record, ordering
-from collect_node.plugin.options import nearest
 from plugins import formats
+from plugins.option_decoding import nearest
 
 Sample = Callable[[str], Iterable[Any]]
 """Returns the first values of a field in the source."""

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from collect_node.plugin.options import schema
 from collect_node.schema.spec import TaskFile
 from node.cli.app import build
 from node.cli.node_flags import build_parser
 from node.services import SERVICES
+from plugins.option_decoding import schema
 from plugins.reference import Option, tables
 from plugins.registry import PluginInfo, Registry
 

@@ -7,7 +7,7 @@
     options     declaring and checking options
     testing     the contract suite, for the tests of your plugin
 
-`ordering`, `exact_json`, `erasure`, `hosts` and `tree` have tools for cursors, numbers, erasing, hosts and files.
+`ordering`, `exact_json`, `hosts` and `tree` have tools for cursors, numbers, hosts and files.
 """
 
 from collect_node.plugin.base import AppendSink, Plugin, RecordSource, Sink, Source, Transform
@@ -37,6 +37,7 @@ from collect_node.plugin.data import (
     CollectRequest,
     Dropped,
     Effect,
+    Erasure,
     Position,
     Range,
     Record,
@@ -73,6 +74,7 @@ __all__ = [
     "CollectRequest",
     "Dropped",
     "Effect",
+    "Erasure",
     "HeldLock",
     "InvalidOption",
     "Locks",

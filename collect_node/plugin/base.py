@@ -24,6 +24,7 @@ from collect_node.plugin.data import (
     CollectContext,
     CollectRequest,
     Effect,
+    Erasure,
     Position,
     Record,
     RunSummary,
@@ -32,7 +33,6 @@ from collect_node.plugin.data import (
     SinkHistory,
     Stream,
 )
-from collect_node.plugin.erasure import Erasure
 from collect_node.plugin.errors import Permanent
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.hosts import addresses

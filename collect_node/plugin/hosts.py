@@ -25,18 +25,10 @@ _USER = re.compile(r"[^\x00-\x20\x7f\\\[\]]*")
 _SERVER = re.compile(r"(?:\[(?P<ipv6>[^]]*:[^]]*)\]|(?P<name>[^:]*))(?::(?P<port>[0-9]{1,5}))?")
 _NAME = re.compile(r"(?:[a-z0-9_-]{1,63}\.)*(?![0-9]+$|0x[0-9a-f]*$)[a-z0-9_-]{1,63}")
 """The last label is not a number, because resolvers read `0x7f.1` and `2130706433` as IPv4 addresses."""
-_ROUTING_HEADER = re.compile(
-    r"(.*[-_])?(host(name)?|authority)([-_].*)?|forwarded|x[-_]forwarded[-_]server|x[-_](original|rewrite)[-_]ur[li]",
-    re.IGNORECASE,
-)
-"""Headers by which a proxy or CDN chooses the site that gets a request."""
 MAX_NAME_LENGTH = 253
 """Characters of a DNS name (RFC 1035)."""
 
 VALID_FORMS = ("a name such as db.example.org", "an address such as 192.0.2.7 or [2001:db8::7]")
-REMEDY = (
-    "correct the task, or store the secret again with `collect secrets set` and name this host with --host"
-)
 
 
 class InvalidHost(ValueError):
@@ -95,47 +87,19 @@ def parse_hosts(address: str) -> list[str]:
 
 def addresses(options: msgspec.Struct) -> Iterator[str]:
     """The values of all options named url, host or endpoint, including names like token_url and nested tables."""
-    for name, value in _walk_options(options):
+    for name, value in walk_options(options):
         if isinstance(value, str) and value and _NAMED.fullmatch(name):
             yield value
 
 
-def _walk_options(options: msgspec.Struct) -> Iterator[tuple[str, Any]]:
+def walk_options(options: msgspec.Struct) -> Iterator[tuple[str, Any]]:
     for name in options.__struct_fields__:
         value = getattr(options, name)
         for item in value if isinstance(value, list | tuple) else [value]:
             if isinstance(item, msgspec.Struct):
-                yield from _walk_options(item)
+                yield from walk_options(item)
             else:
                 yield name, item
-
-
-def list_recipients(plugin: type[Any], options: Any) -> list[str]:
-    """List everything that may receive a secret: the plugin's addresses, and sites that headers such as `Host` name."""
-    tables = (
-        value for name, value in _walk_options(options) if name == "headers" and isinstance(value, dict)
-    )
-    routed = [
-        str(value) for table in tables for name, value in table.items() if _ROUTING_HEADER.fullmatch(name)
-    ]
-    connected = list(plugin.list_hosts(options))
-    return connected + routed if connected else []
-
-
-def refusal(secret: str, allowed: Iterable[str], recipients: Iterable[str]) -> str | None:
-    """Why the secret may not go to these URLs or hosts; None: it may.
-
-    `allowed`: the hosts that the secret may go to. `*.example.org` means all names below example.org.
-    """
-    may_go = f"the secret {secret!r} may go only to {', '.join(allowed) or 'no host'}"
-    try:
-        hosts = [host for address in recipients for host in parse_hosts(address)]
-    except InvalidHost as error:
-        return f"{may_go}, and {error}"
-    if not hosts:
-        return f"{may_go}, and this plugin names no host that it connects to"
-    foreign = next((host for host in hosts if not is_allowed(host, allowed)), None)
-    return None if foreign is None else f"{may_go}, not to {foreign}"
 
 
 def is_allowed(host: str, patterns: Iterable[str]) -> bool:

@@ -13,7 +13,6 @@ delivery never depends on them.
     loop             shares the event loop between jobs; interrupts jobs that must stop early
     job              carries out one job; turns exceptions into error codes
     bundle           runs many small jobs of one shape, without a pipeline for each
-    bundle_queue     runs the bundles of one process; dissolves a bundle if a member waits
     trial            reads the first records of a source, without a sink
     pipeline         runs one shard: source -> transforms -> sinks -> commit
     transforms       sends batches through the transforms of a shard
@@ -26,13 +25,12 @@ delivery never depends on them.
     cache            the node's cache, as the plugins of one tenant see it
     worker_pool      assigns jobs to worker processes, and shares the workers between tenants
     worker_process   the node's end of one worker process
-    watchdog         when a worker must be killed because it hangs or ignores a stop
-    suspects         which tasks must run alone after a worker has hung or crashed
-    memory           which workers use too much memory
+    watchdog         when a worker must be killed for a hang or its memory, and which tasks then run alone
     worker           the main program of a worker process
     worker_protocol  the messages between a node and its workers
-    programs         the programs that tasks may run
     roots            the folders in which plugins may read and write
+    sandbox          what the plugins of an isolated tenant may reach
+    programs         the programs that tasks may run
     secrets          looks up secret values and removes them from texts
 
 May import `plugins`, `node.core.protocol`, `collect_node.schema`, `node.spec`, `node.problems` and `node.clock`.

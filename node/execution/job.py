@@ -21,6 +21,7 @@ from collect_node.plugin import (
     Checkpoint,
     CollectError,
     Effect,
+    Erasure,
     Permanent,
     PositionMoved,
     RecordError,
@@ -29,7 +30,6 @@ from collect_node.plugin import (
     Sink,
     Source,
 )
-from collect_node.plugin.erasure import Erasure
 from node.core.protocol.jobs import FixedPlan, Job, Report, missing_cursor, position_digest, unusable
 from node.execution.loop import Control, StopReason
 from node.execution.pipeline import Pipeline

@@ -29,8 +29,6 @@ from collect_node.plugin import (
     Source,
     Transform,
 )
-from collect_node.plugin.hosts import REMEDY, list_recipients, refusal
-from collect_node.plugin.options import OptionErrors, resolve
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
 from node.core.protocol.jobs import DeadLetter, Job
@@ -45,6 +43,7 @@ from node.execution.shared_rate import SharedRate, TenantResources, rate_name
 from node.problems import Refused
 from node.spec.effective import all_keyed
 from node.spec.tenant_grants import grant_remedy, may_use_secret
+from plugins.option_decoding import REMEDY, OptionErrors, list_recipients, refusal, resolve
 
 _Secret = tuple[str, tuple[str, ...] | None]
 """A value, and the hosts that it is bound to."""

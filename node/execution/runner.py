@@ -20,16 +20,15 @@ from collect_node.plugin import Program, Retryable
 from collect_node.schema.access import TenantPolicy
 from node.calls import Ask
 from node.core.protocol.jobs import UNLEASED, Bundle, BundleReport, Job, JobKey, Report
-from node.execution.bundle import BundleProgress, BundleRun, is_simple
-from node.execution.bundle_queue import BundleQueue
+from node.execution.bundle import BundleProgress, BundleQueue, BundleRun, is_simple
 from node.execution.job import GRACE, JobRun, refusal
 from node.execution.loop import JobLoop, StopReason, Turn
-from node.execution.memory import MemoryLimits
 from node.execution.plugin_context import Tally
 from node.execution.plugins import Cadence, JobPlugins, PluginHost, Registry, decode
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import Sandboxes
 from node.execution.secrets import Secrets
+from node.execution.watchdog import MemoryLimits
 from node.execution.worker_pool import Pool
 from node.execution.worker_process import Worker
 from node.execution.worker_protocol import Setup

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.options import MASK
 from plugins.masking import MIN_LENGTH, mask_text
+from plugins.option_decoding import MASK
 from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.durable import replace_file
 

@@ -22,8 +22,7 @@ import msgspec
 import uvloop
 
 from node.core.protocol.jobs import Job, JobKey, Report
-from node.execution.bundle import BundleProgress, BundleRun
-from node.execution.bundle_queue import BundleQueue
+from node.execution.bundle import BundleProgress, BundleQueue, BundleRun
 from node.execution.job import JobRun, refusal
 from node.execution.loop import StopReason, Turn
 from node.execution.plugin_context import Tally

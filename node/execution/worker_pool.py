@@ -27,10 +27,8 @@ from node.calls import Ask
 from node.core.protocol.jobs import WORKER_DIED, Job, JobKey, Report
 from node.execution.bundle import BundleProgress
 from node.execution.job import refusal
-from node.execution.memory import MemoryLimits, Scopes
 from node.execution.plugin_context import Tally
-from node.execution.suspects import Suspects, task_of
-from node.execution.watchdog import MAX_STEP, Verdict
+from node.execution.watchdog import MAX_STEP, MemoryLimits, Scopes, Suspects, Verdict, task_of
 from node.execution.worker_process import Worker, WorkerOwner
 from node.execution.worker_protocol import SetRate, Setup
 

@@ -20,10 +20,8 @@ from node.calls import Ask
 from node.core.protocol.jobs import Bundle, Job, JobKey, Report
 from node.execution.bundle import BundleProgress
 from node.execution.loop import StopReason
-from node.execution.memory import Scopes
 from node.execution.plugin_context import Tally
-from node.execution.suspects import task_of
-from node.execution.watchdog import Activity, Verdict, Watchdog
+from node.execution.watchdog import Activity, Scopes, Verdict, Watchdog, task_of
 from node.execution.worker_protocol import (
     Frames,
     Heartbeat,

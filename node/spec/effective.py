@@ -6,7 +6,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from collect_node.plugin import ordering
-from collect_node.plugin.options import converter
 from collect_node.schema.spec import (
     ErrorPolicy,
     Expectations,
@@ -16,6 +15,7 @@ from collect_node.schema.spec import (
     Retry,
     TaskSpec,
 )
+from plugins.option_decoding import converter
 from state.coverage import Interval, gaps
 from state.facts import Fact, Part, Wish
 from state.merge import Desired

@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from collect_node.plugin import Transform
-from collect_node.plugin.options import decode
 from collect_node.schema.spec import PluginTable
 from node.spec.problems import Problems, shown
+from plugins.option_decoding import decode
 
 NEEDED = ("key", "partition", "columns")
 """The options of sinks that name fields. In `partition`, a time unit may follow the name."""

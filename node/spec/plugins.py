@@ -13,22 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from collect_node.plugin import Source
-from collect_node.plugin.hosts import REMEDY, list_recipients, refusal
-from collect_node.plugin.options import (
-    InvalidOption,
-    OptionErrors,
-    OptionProblem,
-    Usage,
-    check_hosts,
-    decode,
-    secrets,
-)
+from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, check_hosts
 from collect_node.plugin.tree import of_a_node
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.effective import program_of
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
 from node.spec.problems import MASK, Problems, kind, shown
 from node.spec.tenant_grants import grant_remedy, own_folder, owns_secret
+from plugins.option_decoding import REMEDY, OptionErrors, decode, list_recipients, refusal, secrets
 from plugins.registry import Registry, UnknownPlugin
 
 LOOKED_AT = 100

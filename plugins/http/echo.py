@@ -15,9 +15,9 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from collect_node.plugin import PluginContext
-from collect_node.plugin.options import MASK
 from plugins.http.fetch import Answer
 from plugins.masking import MIN_LENGTH, mask_text, may_contain
+from plugins.option_decoding import MASK
 
 MIN_LENGTH_IN_DATA = 8
 """Shortest secret that is masked in a successful response. A shorter one would match ordinary data."""

@@ -8,7 +8,6 @@ from yarl import URL
 
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
 from collect_node.plugin.exact_json import text_of
-from collect_node.plugin.options import MASK
 from plugins.http.answer import judge
 from plugins.http.client import Client
 from plugins.http.fetch import Answer, Request, same_origin
@@ -18,6 +17,7 @@ from plugins.http.records import items_of, split
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Grant
 from plugins.http.template import Values, place, place_in_url
+from plugins.option_decoding import MASK
 
 NO_CONTENT = 204
 """The only successful status whose response may be empty."""

@@ -16,8 +16,8 @@ from urllib.parse import quote
 
 from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.exact_json import text_of
-from collect_node.plugin.options import nearest
 from plugins.formats import EPOCHS, layout
+from plugins.option_decoding import nearest
 
 NAMES = ("cursor", "now", "offset", "page", "parent", "record", "records", "since", "token", "until")
 PAGING = ("page", "offset", "cursor")

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from urllib.parse import urlsplit
 
 from collect_node.plugin import CollectError, Network, Permanent, PluginOptions, Retryable
-from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url, nearest
+from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url
 from plugins.net import certificate_error
+from plugins.option_decoding import nearest
 
 if TYPE_CHECKING:
     from pymongo import AsyncMongoClient

@@ -22,6 +22,7 @@ from bson.raw_bson import RawBSONDocument
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    Erasure,
     PluginContext,
     Position,
     PositionMoved,
@@ -32,7 +33,6 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
-from collect_node.plugin.erasure import Erasure
 from collect_node.plugin.options import about
 from plugins.mongodb import verify
 from plugins.mongodb.connection import Mongo, MongoOptions, explained

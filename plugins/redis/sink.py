@@ -17,6 +17,7 @@ import msgspec
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    Erasure,
     Permanent,
     PluginContext,
     Position,
@@ -28,7 +29,6 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
-from collect_node.plugin.erasure import Erasure
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 from plugins.redis.connection import Connection, RedisOptions, explained

@@ -1,8 +1,7 @@
 """Deletes records from the tables of a sink, from its staging tables, and from its lists of keys."""
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
-from collect_node.plugin import Permanent
-from collect_node.plugin.erasure import Erasure
+from collect_node.plugin import Erasure, Permanent
 from plugins.sql.columns import Fitter, by_name
 from plugins.sql.constraints import delete_rows
 from plugins.sql.database import VALUE, Column, Condition, Database

@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
-from collect_node.plugin.options import nearest
+from plugins.option_decoding import nearest
 from plugins.sql.database import ALIAS, Column, Database, Index, SortKey
 from plugins.sql.url import AROUND
 

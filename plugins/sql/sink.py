@@ -20,6 +20,7 @@ from collect_node.plugin import (
     Batch,
     Checkpoint,
     CollectError,
+    Erasure,
     Permanent,
     Position,
     PositionMoved,
@@ -30,7 +31,6 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
-from collect_node.plugin.erasure import Erasure
 from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, report_ignored
 from plugins.sql.columns import Fitter
 from plugins.sql.connection import SqlOptions, connected, paths

@@ -15,13 +15,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from collect_node.plugin.options import OptionErrors, OptionProblem, decode, schema
+from collect_node.plugin.options import OptionProblem
 from collect_node.schema.spec import TaskFile
 from node.cli.contexts import Contexts
 from node.config.config import load
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
+from plugins.option_decoding import OptionErrors, decode, schema
 from plugins.reference import tables
 from plugins.registry import PluginInfo
 from tests.docs.blocks import DOCS, PLUGIN, TEXTS, TUTORIALS, blocks, examples

@@ -13,7 +13,6 @@ from typing import Any, Self
 
 import msgspec
 
-from collect_node.plugin.options import OptionErrors, decode
 from gossip.codec import Packet
 from gossip.codec import unpack as gossip_unpack
 from gossip.effects import Received, Tick
@@ -33,6 +32,7 @@ from node.spec.problems import InvalidSpec
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.http.source import HttpSource
+from plugins.option_decoding import OptionErrors, decode
 from plugins.sql.source import SqlSource
 from state import envelope
 from state import facts as model

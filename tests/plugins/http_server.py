@@ -16,11 +16,11 @@ from collect_node.plugin import (
     PluginContext,
     ShardPlan,
 )
-from collect_node.plugin.options import resolve
 from plugins.http.options import HttpOptions
 from plugins.http.session import Web
 from plugins.http.source import HttpSource
 from plugins.net import NetworkRules
+from plugins.option_decoding import resolve
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 NOW = 1_700_000_000.0

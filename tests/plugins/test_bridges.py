@@ -25,11 +25,11 @@ from collect_node.plugin import (
     Since,
     SinkContext,
 )
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import Counters, FolderRoots, plugin_context
 from plugins.bridges.airbyte import AirbyteSource
 from plugins.bridges.lines import ExecSink, ExecSource
 from plugins.bridges.singer import TapSource, TargetSink
+from plugins.option_decoding import OptionErrors, decode
 from tests.node.transport.kit import until
 
 PROGRAM = (sys.executable, "-IS", str(Path(__file__).with_name("program.py")))

@@ -22,10 +22,10 @@ from redis import Redis
 from yarl import URL
 
 from collect_node.plugin import Batch, Checkpoint, CollectContext, Retryable, RunSummary, SinkContext
-from collect_node.plugin.options import resolve
 from collect_node.plugin.testing import FolderRoots, plugin_context
 from plugins.http.session import Web
 from plugins.net import NetworkRules
+from plugins.option_decoding import resolve
 from tests.plugins.buckets import Files
 from tests.plugins.http_server import always, serving
 from tests.plugins.queues import Queue

@@ -12,8 +12,7 @@ import pytest
 from pymongo import MongoClient
 from redis import Redis
 
-from collect_node.plugin import Batch, Checkpoint, Retryable, RunSummary, SinkContext
-from collect_node.plugin.erasure import Erasure
+from collect_node.plugin import Batch, Checkpoint, Erasure, Retryable, RunSummary, SinkContext
 from collect_node.plugin.testing import plugin_context
 from node.execution.roots import FolderRoots
 from plugins.files.formats.csv import CsvSink

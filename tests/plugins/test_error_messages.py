@@ -17,10 +17,10 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Checkpoint, CollectError, RunSummary, SinkContext
-from collect_node.plugin.options import OptionErrors, decode, resolve
 from collect_node.plugin.testing import FolderRoots, plugin_context
 from plugins.http.session import Web
 from plugins.net import NetworkRules
+from plugins.option_decoding import OptionErrors, decode, resolve
 from tests.plugins.buckets import bucket
 from tests.plugins.databases import Base, postgres
 from tests.plugins.http_server import always, serving

@@ -13,12 +13,14 @@ from pymongo.uri_parser import parse_uri
 from redis.asyncio.connection import parse_url
 from yarl import URL
 
-from collect_node.plugin.hosts import InvalidHost, list_recipients, parse_hosts, refusal
-from collect_node.plugin.options import InvalidOption, OptionErrors, decode
+from collect_node.plugin import Plugin
+from collect_node.plugin.hosts import InvalidHost, parse_hosts
+from collect_node.plugin.options import InvalidOption
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.http.sink import WebhookSink
 from plugins.http.source import HttpSource
 from plugins.mongodb.connection import MongoOptions
+from plugins.option_decoding import OptionErrors, decode, list_recipients, refusal
 from plugins.rabbitmq.connection import RabbitOptions
 from plugins.redis.connection import RedisOptions
 
@@ -74,7 +76,7 @@ def test_a_plugin_may_name_its_hosts_itself() -> None:
     class Options(msgspec.Struct):
         bucket: str
 
-    class Store:
+    class Store(Plugin):
         @staticmethod
         def list_hosts(options: Options) -> list[str]:
             return [f"https://{options.bucket}.store.example.org"]

@@ -31,7 +31,6 @@ from collect_node.plugin import (
     Since,
     SinkContext,
 )
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import Target, check_sink, plugin_context
 from plugins.mongodb import staging
 from plugins.mongodb.changes import MongoChanges
@@ -39,6 +38,7 @@ from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
 from plugins.mongodb.values import as_position, from_position, records
 from plugins.net import NetworkRules
+from plugins.option_decoding import OptionErrors, decode
 from tests.plugins.sample_data import full
 from tests.servers import run_mongodb
 

@@ -4,16 +4,8 @@ import msgspec
 import pytest
 
 from collect_node.plugin import PluginOptions, Retryable
-from collect_node.plugin.options import (
-    InvalidOption,
-    MaybeSecret,
-    OptionErrors,
-    Secret,
-    decode,
-    resolve,
-    schema,
-    secrets,
-)
+from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret
+from plugins.option_decoding import OptionErrors, decode, resolve, schema, secrets
 
 CANARY = "canary-8f2e"
 

@@ -21,9 +21,9 @@ from collect_node.plugin import (
     Since,
     SinkContext,
 )
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import plugin_context
 from plugins.net import NetworkRules
+from plugins.option_decoding import OptionErrors, decode
 from plugins.redis.connection import RedisBaseSource
 from plugins.redis.keys import RedisSource
 from plugins.redis.lists import RedisList

@@ -15,10 +15,11 @@ import aiohttp
 import msgspec
 from yarl import URL
 
-from collect_node.plugin import CollectError, hosts
+from collect_node.plugin import CollectError
 from node.execution.secrets import Secrets, scrub
 from node.services.alerts.messages import Message
 from node.services.alerts.settings import Receiver
+from plugins import option_decoding
 from plugins.http.connector import open_session
 from plugins.net import NetworkRules, no_connection
 
@@ -72,7 +73,7 @@ class Courier:
         secrets = {name: self._secrets.with_hosts(name) for name in receiver.secrets}
         url = receiver.url if isinstance(receiver.url, str) else secrets[receiver.url["secret"]][0]
         for name, (_, allowed) in secrets.items():
-            if allowed is not None and (refusal := hosts.refusal(name, allowed, [url])):
+            if allowed is not None and (refusal := option_decoding.refusal(name, allowed, [url])):
                 raise Undelivered(refusal)
         return url, secrets[receiver.password["secret"]][0] if isinstance(receiver.password, dict) else ""
 

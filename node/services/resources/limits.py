@@ -3,7 +3,7 @@
 from collect_node.schema.spec import Count, Volume
 from node.config.setting import Setting
 from node.config.values import LEAST_MEMORY
-from node.execution.memory import Kind, Scope
+from node.execution.watchdog import Kind, Scope
 from node.service import Host
 
 CONCURRENCY: Setting[int | None] = Setting(

@@ -6,7 +6,7 @@ positions cannot be removed, because the task would then skip or repeat records.
 
 from collections.abc import Iterator, Sequence
 
-from collect_node.plugin.erasure import Erasure
+from collect_node.plugin import Erasure
 from state.entries import RunFacts, TaskFacts
 from state.facts import Ended, Live
 

@@ -6,8 +6,7 @@ from contextlib import nullcontext
 
 import msgspec
 
-from collect_node.plugin import CollectError
-from collect_node.plugin.erasure import Erasure
+from collect_node.plugin import CollectError, Erasure
 from gossip.identity import NodeId
 from node.calls import Call, R, handles
 from node.core.protocol.jobs import Job, JobKey, Report

@@ -10,8 +10,7 @@ from fnmatch import fnmatchcase
 import msgspec
 from structlog import get_logger
 
-from collect_node.plugin import Source
-from collect_node.plugin.erasure import Erasure
+from collect_node.plugin import Erasure, Source
 from collect_node.plugin.exact_json import text_of
 from collect_node.schema.tasks import DeletionReport
 from gossip.identity import NodeId

@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 
 from collect_node.plugin import Effect, Plugin, Sink
-from collect_node.plugin.options import decode
 from collect_node.schema.spec import TaskSpec
 from node.core.machine import Core
 from node.execution.roots import split
@@ -11,6 +10,7 @@ from node.runtime.health import NodeHealth
 from node.spec import credentials
 from node.spec.check import Checked
 from node.spec.plugins import HOST_KEYS, KINDS
+from plugins.option_decoding import decode
 from plugins.registry import Registry
 
 

@@ -16,8 +16,7 @@ import itertools
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
-from collect_node.plugin import Checkpoint, Permanent, Record, RecordError, SinkContext
-from collect_node.plugin.erasure import Erasure
+from collect_node.plugin import Checkpoint, Erasure, Permanent, Record, RecordError, SinkContext
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, about
 from plugins.files.formats.csv_dialect import CsvOptions

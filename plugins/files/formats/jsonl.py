@@ -11,8 +11,7 @@ from typing import Annotated, cast
 
 import msgspec
 
-from collect_node.plugin import Record, RecordError
-from collect_node.plugin.erasure import Erasure
+from collect_node.plugin import Erasure, Record, RecordError
 from collect_node.plugin.exact_json import are_many, exact
 from collect_node.plugin.options import about
 from plugins.files.formats.line_source import LineReader, LineSource, lines_of

@@ -21,13 +21,13 @@ from collect_node.plugin import (
     Batch,
     Checkpoint,
     Dropped,
+    Erasure,
     Permanent,
     Record,
     RecordError,
     SinkContext,
     ordering,
 )
-from collect_node.plugin.erasure import Erasure
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import about, needs
 from plugins.files.reading.casts import Type

@@ -8,8 +8,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Retryable
-from collect_node.plugin.erasure import Erasure
+from collect_node.plugin import Erasure, Retryable
 from plugins.files.stores.store import Store
 from plugins.files.writing.commits import Chain, Commit, PartFile, chains_of, runs
 from plugins.files.writing.parts import Part

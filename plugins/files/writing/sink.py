@@ -40,6 +40,7 @@ from collect_node.plugin import (
     Batch,
     Checkpoint,
     CollectError,
+    Erasure,
     Permanent,
     PluginContext,
     PluginOptions,
@@ -52,7 +53,6 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
-from collect_node.plugin.erasure import Erasure
 from collect_node.plugin.options import OptionProblem, Usage, about, report_ignored
 from plugins.files.stores.address import check_address, hosts_of, is_url, store_of
 from plugins.files.stores.bucket import S3

@@ -1,6 +1,6 @@
 """Workers share the memory of their node, tenant, task and target."""
 
-from node.execution.memory import PER_WORKER, MemoryLimits, Scope
+from node.execution.watchdog import PER_WORKER, MemoryLimits, Scope
 
 TENANT, TASK = Scope("tenant", "a"), Scope("task", "a:b")
 

@@ -8,9 +8,9 @@ from urllib.parse import quote, quote_plus
 import pytest
 
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.options import MASK
 from node.execution.job import LONGEST_MESSAGE, failure
 from node.execution.secrets import Secrets, scrub, scrub_record
+from plugins.option_decoding import MASK
 
 
 def test_values_come_from_the_environment_first_then_from_a_private_file(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from node.core.protocol.jobs import BundleReport, Job, JobKey, Report
-from node.execution import suspects, watchdog, worker_pool
+from node.execution import watchdog, worker_pool
 from node.execution.watchdog import Watchdog
 from tests.node.execution.conftest import job
 from tests.node.execution.test_runner import Desk, named
@@ -79,7 +79,7 @@ async def eventually(holds: Callable[[], bool]) -> None:
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setattr(watchdog, "HANG_CPU", 1.5)
     monkeypatch.setattr(watchdog, "RESPONSIVE", 0.75)
-    monkeypatch.setattr(suspects, "PROBATION", 0.5)
+    monkeypatch.setattr(watchdog, "PROBATION", 0.5)
     monkeypatch.setattr(worker_pool, "TIME_SLICE", 0.5)
     monkeypatch.setattr(worker_pool, "DRAIN_AFTER", 0.1)
     made = Node(tmp_path)

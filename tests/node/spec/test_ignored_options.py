@@ -5,10 +5,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from collect_node.plugin.options import decode
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
+from plugins.option_decoding import decode
 from plugins.registry import Registry
 
 REGISTRY = Registry.installed()

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Dropped, Permanent, Range, Since
-from collect_node.plugin.options import decode
 from plugins.files.formats.csv import CsvSource
+from plugins.option_decoding import decode
 from tests.plugins.sample_data import collected, drops, full
 
 ROWS = [{"id": "1", "town": "Ulm"}, {"id": "2", "town": "Bern"}]

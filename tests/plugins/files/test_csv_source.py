@@ -10,11 +10,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from collect_node.plugin import CollectContext, CollectError, Permanent, Range, Retryable, Since
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import FolderRoots, multiset, plugin_context
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.reading.shards import parts_of
+from plugins.option_decoding import OptionErrors, decode
 from tests.plugins.sample_data import DATA, collected, full, needs_data, shared
 
 CELLS = st.text(alphabet='ab,;"\n\r é\u2028\x0b\x1c\x85', max_size=6)

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Checkpoint, Permanent, RecordError, Retryable, RunSummary, SinkContext
-from collect_node.plugin.options import OptionErrors, decode
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores import partitions
 from plugins.files.stores.store import FolderStore
 from plugins.files.writing import sink as files
+from plugins.option_decoding import OptionErrors, decode
 from tests.plugins.files.test_file_sinks import R1, R2, R3, batch, made
 
 

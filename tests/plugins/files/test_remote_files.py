@@ -12,12 +12,12 @@ import pytest
 from aiohttp import web
 
 from collect_node.plugin import CollectContext, Permanent, Record, Retryable
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import Target, check_collector, check_sink, plugin_context
 from plugins.files.formats.csv import CsvSink, CsvSource
 from plugins.files.formats.jsonl import JsonlSink, JsonlSource
 from plugins.files.stores import ranged
 from plugins.files.stores.bucket import S3
+from plugins.option_decoding import OptionErrors, decode
 from tests.contracts import test_collectors as contract
 from tests.contracts.test_collectors import as_csv, requests
 from tests.plugins.buckets import Files, bucket

@@ -12,11 +12,11 @@ import pytest
 from aiohttp import web
 
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, Retryable, ShardPlan
-from collect_node.plugin.options import OptionErrors, resolve
 from plugins.http.answer import seconds_until
 from plugins.http.options import HttpOptions
 from plugins.http.session import Web
 from plugins.net import NetworkRules
+from plugins.option_decoding import OptionErrors, resolve
 from tests.plugins.http_server import BY_CURSOR, ITEMS, NOW, Api, Handler, always, by_cursor, serving
 
 

@@ -10,11 +10,11 @@ import pytest
 from aiohttp import web
 
 from collect_node.plugin import Batch, Permanent, PluginContext, RecordError, Retryable, SinkContext
-from collect_node.plugin.options import OptionErrors, resolve
 from collect_node.plugin.testing import Target, check_sink, plugin_context
 from plugins.http.session import Web
 from plugins.http.sink import WebhookOptions, WebhookSink
 from plugins.net import NetworkRules
+from plugins.option_decoding import OptionErrors, resolve
 from tests.plugins.http_server import Api, serving
 
 ROWS = [{"id": n, "name": f"n{n}"} for n in range(5)]

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Batch, CollectContext, Permanent, Record, ShardPlan, Since
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import check_collector, plugin_context
+from plugins.option_decoding import OptionErrors, decode
 from plugins.sql.changes import MysqlChanges
 from tests.plugins.databases import Base, mysql
 from tests.plugins.sample_data import full

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Batch, Checkpoint, Retryable, RunSummary, SinkContext
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import plugin_context
+from plugins.option_decoding import OptionErrors, decode
 from plugins.sql.sink import SqlSink
 from plugins.sql.url import Access, parse
 from tests.plugins.databases import Base

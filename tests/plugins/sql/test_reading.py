@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import CollectContext, Permanent, Range
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import FolderRoots, plugin_context
+from plugins.option_decoding import OptionErrors, decode
 from plugins.sql import scan
 from plugins.sql.source import SqlSource
 from tests.plugins.sample_data import collected, full

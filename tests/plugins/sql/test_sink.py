@@ -14,8 +14,8 @@ from collect_node.plugin import (
     RunSummary,
     SinkContext,
 )
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import plugin_context
+from plugins.option_decoding import OptionErrors, decode
 from plugins.sql.sink import SqlSink
 from tests.plugins.databases import Base, base, mysql, postgres
 

@@ -18,10 +18,10 @@ from collect_node.plugin import (
     Record,
     Since,
 )
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import plugin_context
 from plugins import boundary
 from plugins.net import NetworkRules
+from plugins.option_decoding import OptionErrors, decode
 from plugins.sql import scan, shards
 from plugins.sql.source import SqlSource
 from tests.plugins.databases import Base, base, mysql, postgres

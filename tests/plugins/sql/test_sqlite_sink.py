@@ -16,8 +16,8 @@ from collect_node.plugin import (
     RunSummary,
     SinkContext,
 )
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import FolderRoots, made_up, plugin_context
+from plugins.option_decoding import OptionErrors, decode
 from plugins.sql.sink import SqlSink
 from plugins.sql.sqlite import Sqlite
 from tests.plugins.sample_data import table_stored

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Batch, Permanent
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import plugin_context
+from plugins.option_decoding import OptionErrors, decode
 from plugins.transforms.fields import FieldsOptions, FieldsTransform
 
 RECORD = {"id": "7", "town": "Ulm", "note": "x"}

@@ -7,8 +7,8 @@ import msgspec
 import pytest
 
 from collect_node.plugin import Batch, Dropped, Permanent, Rejected
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import plugin_context
+from plugins.option_decoding import OptionErrors, decode
 from plugins.transforms.schema import MOST, SchemaOptions, SchemaTransform
 
 OLD = {"id": 1, "town": "Ulm"}

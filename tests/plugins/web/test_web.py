@@ -10,8 +10,8 @@ import pytest
 from aiohttp import web
 
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, Retryable, Since
-from collect_node.plugin.options import OptionErrors, decode
 from collect_node.plugin.testing import MemoryCache, check_collector, plugin_context
+from plugins.option_decoding import OptionErrors, decode
 from plugins.web.crawl import CrawlSource
 from plugins.web.feed import FeedSource
 from plugins.web.options import CrawlOptions

@@ -1,0 +1,353 @@
+"""Decodes a plugin's options: reports all errors at once, resolves secrets, gives the JSON Schema.
+
+The input is the plugin's table in a task file, without the keys that belong to the node (`plugin`, `key`, `mode`).
+Valid options need one `msgspec.convert`. Only if that fails are the fields checked one by one, so that the user
+sees every error.
+
+Secrets. A field of type `Secret` accepts only `{secret = NAME}`; `MaybeSecret` accepts plain text as well. Both are a
+`str` for the plugin. `decode` leaves the secret's name in the field. `resolve` puts its value there and is called only
+where the plugin runs.
+"""
+
+import difflib
+import functools
+import itertools
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, TypeVar, get_args, get_origin
+
+import msgspec
+
+from collect_node.plugin import CollectError, InvalidOption, Plugin, Retryable
+from collect_node.plugin.hosts import InvalidHost, is_allowed, parse_hosts, walk_options
+from collect_node.plugin.options import OptionProblem
+
+Options = TypeVar("Options", bound=msgspec.Struct)
+Path = tuple[str, ...]
+
+MASK = "***"
+MAX_ERRORS = 100
+"""Errors reported for one table of options. More would not help the user and take long to find."""
+_PASSWORD_OPTION = re.compile(r"(?<=password=)[^&]*|(?<=properties=)[^&]*", re.IGNORECASE)
+"""Credentials in the query of a driver's URL."""
+ANY = "*"
+"""Stands in a path for every item of a list or every value of a table."""
+
+_NAMED = {
+    "type": "object",
+    "properties": {"secret": {"type": "string"}},
+    "required": ["secret"],
+    "additionalProperties": False,
+}
+_ROUTING_HEADER = re.compile(
+    r"(.*[-_])?(host(name)?|authority)([-_].*)?|forwarded|x[-_]forwarded[-_]server|x[-_](original|rewrite)[-_]ur[li]",
+    re.IGNORECASE,
+)
+"""Headers by which a proxy or CDN chooses the site that gets a request."""
+REMEDY = (
+    "correct the task, or store the secret again with `collect secrets set` and name this host with --host"
+)
+
+
+class OptionErrors(CollectError):
+    """The options are invalid. `problems` lists at most MAX_ERRORS errors. Nothing was changed."""
+
+    code = "options"
+
+    def __init__(self, problems: list[OptionProblem]) -> None:
+        super().__init__("; ".join(f"{p.pointer or '/'}: {p.message}" for p in problems))
+        self.problems = problems
+
+
+def nearest(name: str, known: Iterable[str]) -> str | None:
+    """The known name most similar to `name`, or None if none is similar."""
+    return next(iter(difflib.get_close_matches(name, sorted(known), n=1)), None)
+
+
+def decode(kind: type[Options], data: Mapping[str, Any]) -> Options:
+    """The options, with secrets as names. Raises OptionErrors with all errors."""
+    return _convert(kind, data, lambda name: name)
+
+
+def converter(kind: type[Options]) -> Callable[[Mapping[str, Any]], Options]:
+    """A faster `decode` for many tables. It may raise msgspec.ValidationError, which explains nothing."""
+    if _secret_paths(kind):
+        return functools.partial(decode, kind)
+    return functools.partial(msgspec.convert, type=kind)
+
+
+def secrets(kind: type[msgspec.Struct], data: Mapping[str, Any]) -> list[str]:
+    """The names of the secrets that the options use, sorted and unique. The options may be invalid."""
+    names: dict[str, None] = {}
+
+    def note(name: str) -> str:
+        names[name] = None
+        return name
+
+    _substituted(kind, data, note)
+    return sorted(names)
+
+
+def resolve(kind: type[Options], data: Mapping[str, Any], lookup: Callable[[str], str | None]) -> Options:
+    """The options, with secrets as values. Raises OptionErrors.
+
+    `lookup` returns the value of a secret on this node. If it returns None, Retryable is raised.
+    """
+
+    def value(name: str) -> str:
+        found = lookup(name)
+        if found is None:
+            raise Retryable(f"this node has no value for the secret {name!r}; store it there", code="secret")
+        return found
+
+    return _convert(kind, data, value)
+
+
+def schema(kind: type[msgspec.Struct]) -> dict[str, Any]:
+    """The JSON Schema (2020-12) of the options, self-contained. A secret is the object `{"secret": NAME}`."""
+    (top,), parts = msgspec.json.schema_components([kind], ref_template="#/$defs/{name}")
+    own = parts.pop(str(top["$ref"]).rpartition("/")[2])
+    whole: dict[str, Any] = _with_secrets({**own, "$defs": parts} if parts else own)
+    return whole
+
+
+def _with_secrets(node: Any) -> Any:
+    """Replace the string that msgspec declares for a secret by the object that a task file holds."""
+    if isinstance(node, list):
+        return [_with_secrets(item) for item in node]
+    if not isinstance(node, dict):
+        return node
+    if "x-secret" in node:
+        about_it = {key: value for key, value in node.items() if key not in ("type", "x-secret")}
+        if node["x-secret"] is None:
+            return about_it
+        return about_it | (_NAMED if node["x-secret"] else {"anyOf": [{"type": "string"}, _NAMED]})
+    return {key: _with_secrets(value) for key, value in node.items()}
+
+
+def _convert(kind: type[Options], data: Mapping[str, Any], secret: Callable[[str], str]) -> Options:
+    plain, problems = _substituted(kind, data, secret)
+    try:
+        options = msgspec.convert(plain, kind)
+    except msgspec.ValidationError as error:
+        found = itertools.chain(problems, _problems(kind, plain, "", error))
+        raise OptionErrors(list(itertools.islice(found, MAX_ERRORS))) from None
+    if problems:
+        raise OptionErrors(problems[:MAX_ERRORS])
+    return options
+
+
+@functools.lru_cache(maxsize=256)
+def _secret_paths(kind: Any) -> tuple[tuple[Path, bool | None], ...]:
+    """The paths of the secrets in a type, each with a flag. True: plain text is refused there. None: secrets may appear
+    at any depth below the path.
+    """
+    return tuple(_find_secrets(kind, ()))
+
+
+def _find_secrets(kind: Any, at: Path) -> Iterator[tuple[Path, bool | None]]:
+    if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
+        for field in msgspec.structs.fields(kind):
+            yield from _find_secrets(field.type, (*at, field.encode_name))
+        return
+    for meta in getattr(kind, "__metadata__", ()):
+        if isinstance(meta, msgspec.Meta) and "secret" in (meta.extra or {}):
+            yield at, (meta.extra or {})["secret"]
+            return
+    inner = (*at, ANY) if get_origin(kind) in (dict, list, tuple) else at
+    for part in get_args(kind):
+        yield from _find_secrets(part, inner)
+
+
+def _substituted(
+    kind: type[msgspec.Struct], data: Mapping[str, Any], secret: Callable[[str], str]
+) -> tuple[Any, list[OptionProblem]]:
+    """The data with each `{secret: NAME}` replaced by `secret(NAME)`, and the errors found on the way."""
+    problems: list[OptionProblem] = []
+    plain: Any = data
+    for path, strict in _secret_paths(kind):
+        plain = _replace(plain, path, "", functools.partial(_named, strict, secret, problems))
+    return plain, problems
+
+
+def _replace(data: Any, path: Path, at: str, change: Callable[[Any, str], Any]) -> Any:
+    """A copy of `data` with `change` applied at the path. Data without that path stays as it is."""
+    if not path:
+        return change(data, at)
+    step, rest = path[0], path[1:]
+    if isinstance(data, Mapping):
+        keys = list(data) if step == ANY else [step] if step in data else []
+        return {
+            **data,
+            **{key: _replace(data[key], rest, f"{at}/{_escape(str(key))}", change) for key in keys},
+        }
+    if isinstance(data, list) and step == ANY:
+        return [_replace(item, rest, f"{at}/{index}", change) for index, item in enumerate(data)]
+    return data
+
+
+def _named(
+    strict: bool | None,  # noqa: FBT001 -- bound by partial
+    secret: Callable[[str], str],
+    problems: list[OptionProblem],
+    value: Any,
+    at: str,
+) -> Any:
+    if isinstance(value, dict) and len(value) == 1 and isinstance(name := value.get("secret"), str) and name:
+        return secret(name)
+    if strict is None and isinstance(value, dict | list):
+        inner = functools.partial(_named, strict, secret, problems)
+        return (
+            {key: inner(item, at) for key, item in value.items()}
+            if isinstance(value, dict)
+            else [inner(item, at) for item in value]
+        )
+    if value is None or strict is None or (not strict and isinstance(value, str)):
+        return value
+    problems.append(
+        OptionProblem(
+            pointer=at,
+            message="must name a secret, not contain its value",
+            value=MASK,
+            allowed="{secret = NAME}",
+            remedy="store the value as a secret on the nodes and write its name here",
+        )
+    )
+    return MASK
+
+
+def _problems(
+    kind: type[msgspec.Struct], data: Any, at: str, error: msgspec.ValidationError
+) -> Iterator[OptionProblem]:
+    """Every error of one struct. If no field has one, `error`, raised by converting the whole struct, is reported."""
+    if not isinstance(data, Mapping):
+        yield OptionProblem(pointer=at, message=f"must be a table, not {_kind_name(data)}", value=data)
+        return
+    found = _in_fields(kind, data, at)
+    yield next(found, None) or _refused(at, data, error)
+    yield from found
+
+
+def _in_fields(kind: type[msgspec.Struct], data: Mapping[str, Any], at: str) -> Iterator[OptionProblem]:
+    fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
+    for key, value in data.items():
+        if key not in fields:
+            yield _unknown(at, key, value, fields)
+    for name, field in fields.items():
+        if name in data:
+            yield from _check(field.type, data[name], f"{at}/{_escape(name)}")
+        elif field.required:
+            yield OptionProblem(pointer=f"{at}/{_escape(name)}", message="is missing", remedy=f"add {name}")
+
+
+def _refused(at: str, data: Mapping[str, Any], error: msgspec.ValidationError) -> OptionProblem:
+    cause = error.__cause__
+    if not isinstance(cause, InvalidOption):
+        return OptionProblem(pointer=at, message=_message(error))
+    value = masked(data.get(cause.field))
+    return OptionProblem(
+        pointer=f"{at}/{_escape(cause.field)}",
+        message=cause.message,
+        value=_PASSWORD_OPTION.sub(MASK, value) if isinstance(value, str) else value,
+        allowed=cause.allowed,
+        remedy=cause.remedy,
+    )
+
+
+def _unknown(at: str, key: Any, value: Any, known: Iterable[str]) -> OptionProblem:
+    names = sorted(known)
+    near = nearest(str(key), names)
+    return OptionProblem(
+        pointer=f"{at}/{_escape(str(key))}",
+        message="is not an option of this plugin",
+        value=masked(value),
+        allowed=names,
+        remedy=f"did you mean {near}?" if near else f"remove {key}",
+    )
+
+
+def _check(kind: Any, value: Any, at: str) -> Iterator[OptionProblem]:
+    """The errors of one value. Descends into structs, lists and dicts so that each error has its own pointer."""
+    try:
+        msgspec.convert(value, kind)
+    except msgspec.ValidationError as error:
+        found = _inside(kind, value, at, error)
+        yield next(found, None) or _wrong(kind, value, at, error)
+        yield from found
+
+
+def _inside(kind: Any, value: Any, at: str, error: msgspec.ValidationError) -> Iterator[OptionProblem]:
+    for part in _alternatives(kind):
+        origin, arguments = get_origin(part), get_args(part)
+        if isinstance(part, type) and issubclass(part, msgspec.Struct) and isinstance(value, Mapping):
+            yield from _problems(part, value, at, error)
+            return
+        if origin is dict and isinstance(value, Mapping):
+            for key, item in value.items():
+                yield from _check(arguments[1], item, f"{at}/{_escape(str(key))}")
+        elif origin in (list, tuple) and isinstance(value, list) and arguments:
+            for index, item in enumerate(value):
+                yield from _check(arguments[0], item, f"{at}/{index}")
+
+
+def _wrong(kind: Any, value: Any, at: str, error: msgspec.ValidationError) -> OptionProblem:
+    description = msgspec.json.schema(kind)
+    allowed = description.get("enum") or description.get("type")
+    if allowed is None:
+        allowed = [part.get("type") for part in description.get("anyOf", ()) if part.get("type")] or None
+    return OptionProblem(pointer=at, message=_message(error), value=masked(value), allowed=allowed)
+
+
+def _alternatives(kind: Any) -> tuple[Any, ...]:
+    """The members of a union, without the metadata of `Annotated`; for other types the type itself."""
+    if hasattr(kind, "__metadata__"):
+        return _alternatives(kind.__origin__)
+    if get_origin(kind) in (dict, list, tuple) or not get_args(kind):
+        return (kind,)
+    return tuple(inner for part in get_args(kind) for inner in _alternatives(part))
+
+
+def masked(value: Any) -> Any:
+    """The value as errors may show it: everything under a key `secret` is masked."""
+    if isinstance(value, Mapping):
+        return {key: MASK if key == "secret" else masked(item) for key, item in value.items()}
+    return value
+
+
+def _message(error: msgspec.ValidationError) -> str:
+    return str(error).partition(" - at `")[0]
+
+
+def _kind_name(value: Any) -> str:
+    return "nothing" if value is None else type(value).__name__
+
+
+def _escape(part: str) -> str:
+    """A JSON pointer token (RFC 6901)."""
+    return part.replace("~", "~0").replace("/", "~1")
+
+
+def list_recipients(plugin: type[Plugin], options: Any) -> list[str]:
+    """List everything that may receive a secret: the plugin's addresses, and sites that headers such as `Host` name."""
+    tables = (value for name, value in walk_options(options) if name == "headers" and isinstance(value, dict))
+    routed = [
+        str(value) for table in tables for name, value in table.items() if _ROUTING_HEADER.fullmatch(name)
+    ]
+    connected = list(plugin.list_hosts(options))
+    return connected + routed if connected else []
+
+
+def refusal(secret: str, allowed: Iterable[str], recipients: Iterable[str]) -> str | None:
+    """Why the secret may not go to these URLs or hosts; None: it may.
+
+    `allowed`: the hosts that the secret may go to. `*.example.org` means all names below example.org.
+    """
+    may_go = f"the secret {secret!r} may go only to {', '.join(allowed) or 'no host'}"
+    try:
+        hosts = [host for address in recipients for host in parse_hosts(address)]
+    except InvalidHost as error:
+        return f"{may_go}, and {error}"
+    if not hosts:
+        return f"{may_go}, and this plugin names no host that it connects to"
+    foreign = next((host for host in hosts if not is_allowed(host, allowed)), None)
+    return None if foreign is None else f"{may_go}, not to {foreign}"
