@@ -1,10 +1,6 @@
-"""Builds the HTTP application from a list of routes. One middleware gives every request an id, runs the guards, and
-turns errors into problems.
-"""
+"""Builds the HTTP application from its routes. One middleware runs the guards, and turns errors into problems."""
 
 import logging
-import random
-import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
@@ -14,7 +10,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from collect_node.schema.tasks import Problem
 from node.api.connections import CONNECTIONS, ConnectionLimits
-from node.api.context import CONTEXT, REQUEST_ID, Context
+from node.api.context import CONTEXT, Context, get_request_id
 from node.api.openapi import OpenApiRoutes
 from node.api.response import ENCODER, PROBLEM
 from node.api.route import PARTS, ROUTES, Route
@@ -23,22 +19,7 @@ from node.problems import Refused, problem
 
 log = logging.getLogger(__name__)
 
-_REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
 _KINDS = {404: "no-such-path", 405: "method", 413: "too-large", 415: "media-type"}
-
-
-async def name_answer(request: web.Request, response: web.StreamResponse) -> None:
-    """Add the request id and the node id to every answer, including streams."""
-    response.headers["X-Request-Id"] = request.get(REQUEST_ID) or _request_id(request)
-    response.headers["Server"] = "collect-node"  # aiohttp's default reveals its version
-    response.headers["X-Collect-Node"] = request.app[CONTEXT].node_id
-    response.headers.setdefault("Cache-Control", "no-store")
-    response.headers["X-Content-Type-Options"] = "nosniff"
-
-
-def _request_id(request: web.Request) -> str:
-    given = request.headers.get("X-Request-Id", "")
-    return given if _REQUEST_ID.fullmatch(given) else random.randbytes(16).hex()
 
 
 Guard = Callable[[web.Request], Awaitable[None]]
@@ -49,16 +30,23 @@ Witness = Callable[[web.Request, web.StreamResponse], None]
 """Called with each request and its answer."""
 
 
-def problem_middleware(guards: Sequence[Guard], witnesses: Sequence[Witness]) -> Middleware:
-    """The only middleware. It runs the guards, turns refusals, aiohttp's errors and bugs into problems, and calls the
-    witnesses.
-    """
+def problem_middleware(
+    limits: ConnectionLimits, guards: Sequence[Guard], witnesses: Sequence[Witness]
+) -> Middleware:
+    """Build the only middleware. It runs the guards, turns errors into problems, and calls the witnesses."""
 
     @web.middleware
     async def answer(request: web.Request, handler: Handler) -> web.StreamResponse:
-        request[REQUEST_ID] = _request_id(request)
-        with request.app[CONNECTIONS].busy(request.protocol):
-            response = await _answered(request, handler, guards)
+        connection = request.protocol
+        limits.busy.add(connection)
+        try:
+            for guard in guards:
+                await guard(request)
+            response = await handler(request)
+        except Exception as error:  # noqa: BLE001 -- `_answer_error` logs what is unexpected
+            response = _answer_error(request, error)
+        finally:
+            limits.busy.discard(connection)
         for witness in witnesses:
             witness(request, response)
         return response
@@ -66,24 +54,27 @@ def problem_middleware(guards: Sequence[Guard], witnesses: Sequence[Witness]) ->
     return answer
 
 
-async def _answered(request: web.Request, handler: Handler, guards: Sequence[Guard]) -> web.StreamResponse:
-    try:
-        for guard in guards:
-            await guard(request)
-        return await handler(request)
-    except Refused as refused:
-        return problem_answer(request, refused.problem, retry_after=refused.retry_after)
-    except web.HTTPException as error:
-        return _http_answer(request, error)
-    except (ConnectionError, web.RequestPayloadError):
-        return problem_answer(
-            request, problem(400, "broken-body", "the body is incomplete or wrongly encoded")
-        )
-    except Exception:
-        log.exception("request %s failed: %s %s", request[REQUEST_ID], request.method, request.path)
-        return problem_answer(
-            request, problem(500, "internal", "the node failed; its log has the request id")
-        )
+def _answer_error(request: web.Request, error: Exception) -> web.StreamResponse:
+    match error:
+        case Refused():
+            return problem_answer(request, error.problem, retry_after=error.retry_after)
+        case web.HTTPException():
+            return _http_answer(request, error)
+        case ConnectionError() | web.RequestPayloadError():
+            return problem_answer(
+                request, problem(400, "broken-body", "the body is incomplete or wrongly encoded")
+            )
+        case _:
+            log.error(
+                "request %s failed: %s %s",
+                get_request_id(request),
+                request.method,
+                request.path,
+                exc_info=error,
+            )
+            return problem_answer(
+                request, problem(500, "internal", "the node failed; its log has the request id")
+            )
 
 
 def problem_answer(request: web.Request, told: Problem, *, retry_after: float | None = None) -> web.Response:
@@ -91,7 +82,7 @@ def problem_answer(request: web.Request, told: Problem, *, retry_after: float | 
     headers = {} if retry_after is None else {"Retry-After": str(max(1, -int(-retry_after // 1)))}
     if told.status == 401:
         headers["WWW-Authenticate"] = "Bearer"
-    body = ENCODER.encode(msgspec.structs.replace(told, request_id=request[REQUEST_ID]))
+    body = ENCODER.encode(msgspec.structs.replace(told, request_id=get_request_id(request)))
     return web.Response(body=body, status=told.status, content_type=PROBLEM, headers=headers)
 
 
@@ -144,11 +135,25 @@ def create_app(
     doubles = [at for at, count in Counter((r.method, r.path) for r in ordered).items() if count > 1]
     if doubles:
         raise ValueError(f"two operations share {' '.join(doubles[0])}")
-    context = Context(node_id=node_id)
-    app = web.Application(middlewares=[problem_middleware(guards, witnesses)], client_max_size=MAX_BODY)
-    app[CONTEXT], app[CONNECTIONS], app[SESSIONS] = context, ConnectionLimits(), Sessions()
+    limits = ConnectionLimits()
+    common_headers = {
+        "Server": "collect-node",  # aiohttp's default reveals its version
+        "X-Collect-Node": node_id,
+        "X-Content-Type-Options": "nosniff",
+    }
+
+    async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
+        headers = response.headers
+        headers.update(common_headers)
+        headers["X-Request-Id"] = get_request_id(request)
+        headers.setdefault("Cache-Control", "no-store")
+
+    app = web.Application(
+        middlewares=[problem_middleware(limits, guards, witnesses)], client_max_size=MAX_BODY
+    )
+    app[CONTEXT], app[CONNECTIONS], app[SESSIONS] = Context(node_id=node_id), limits, Sessions()
     app[PARTS] = {type(each): each for each in parts}
-    app.on_response_prepare.append(name_answer)
+    app.on_response_prepare.append(add_headers)
     app.on_shutdown.append(_close)
     app[ROUTES] = {
         app.router.add_route(method, route.path, route.answer_request): route

@@ -81,8 +81,14 @@ class ApiToken:
 
     async def check(self, request: web.Request) -> None:
         """Refuse a request unless it has a valid token with a sufficient role."""
-        route = route_of(request)
         self._bearers.release(request)
+        header = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
+        if hmac.compare_digest(
+            header, f"Bearer {self._value}".encode()
+        ):  # a shortcut: the owner may do everything
+            request[CALLER] = OWNER
+            return
+        route = route_of(request)
         try:
             request[CALLER] = self._caller(request)
         except Refused:

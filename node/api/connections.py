@@ -21,23 +21,11 @@ RETRY_AFTER = 1.0
 
 
 class ConnectionLimits:
-    """Tracks the connections of one server and the bodies arriving on them."""
+    """Tracks the connections of one server and the bodies arriving on them. `busy`: those within a request."""
 
     def __init__(self) -> None:
-        self._busy: set[web.RequestHandler] = set()
+        self.busy: set[web.RequestHandler] = set()
         self._held = 0
-
-    @contextlib.contextmanager
-    def busy(self, connection: web.RequestHandler | None) -> Iterator[None]:
-        """Mark the connection as busy during a request. None: the connection is gone."""
-        if connection is None:
-            yield
-            return
-        self._busy.add(connection)
-        try:
-            yield
-        finally:
-            self._busy.discard(connection)
 
     def admit(self, server: web.Server, most: int) -> asyncio.Protocol:
         """Return the protocol for a new connection. If `most` are already open, close one to make room."""
@@ -45,7 +33,7 @@ class ConnectionLimits:
         if len(there) < most:
             return server()
         open_ = {at: transport for at, transport in there.items() if transport and not transport.is_closing()}
-        for going in sorted(open_, key=self._busy.__contains__)[: max(0, len(open_) + 1 - most)]:
+        for going in sorted(open_, key=self.busy.__contains__)[: max(0, len(open_) + 1 - most)]:
             open_[going].abort()
         return server()
 

@@ -2,6 +2,8 @@
 
 import asyncio
 import dataclasses
+import random
+import re
 from typing import Any, NamedTuple
 
 from aiohttp import web
@@ -29,7 +31,8 @@ ANONYMOUS = Caller("", "")
 """The sender of a request without a valid token. Only open routes answer such a request."""
 
 CONTEXT = web.AppKey("context", Context)
-REQUEST_ID = web.RequestKey("request_id", str)
+_REQUEST_ID = web.RequestKey("request_id", str)
+_VALID_REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
 CALLER = web.RequestKey("caller", Caller)
 CHANGE = web.RequestKey("change", tuple[Any, Any])
 
@@ -38,6 +41,15 @@ def get_caller(request: web.Request) -> Caller:
     """Return the sender of the request, or ANONYMOUS."""
     caller: Caller = request.get(CALLER, ANONYMOUS)
     return caller
+
+
+def get_request_id(request: web.Request) -> str:
+    """Return the id that the client gave the request in X-Request-Id, or else a random one that stays the same."""
+    given = request.headers.get("X-Request-Id")
+    if given and _VALID_REQUEST_ID.fullmatch(given):
+        return given
+    request_id: str = request.setdefault(_REQUEST_ID, f"{random.getrandbits(128):032x}")
+    return request_id
 
 
 def record_change(request: web.Request, before: Any, after: Any) -> None:

@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 
 from collect_node.schema.tasks import Task
-from node.api.context import REQUEST_ID
+from node.api.context import get_request_id
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ async def stream_answer(request: web.Request, chunks: AsyncIterator[bytes], medi
         if request.transport is None or request.transport.is_closing():
             return response  # the reader left
         # The headers are sent, so only an aborted connection can tell the client that the answer is incomplete.
-        log.exception("request %s broke off", request[REQUEST_ID])
+        log.exception("request %s broke off", get_request_id(request))
         if request.transport is not None:
             request.transport.abort()
     return response
