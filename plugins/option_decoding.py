@@ -21,6 +21,7 @@ import msgspec
 from collect_node.plugin import CollectError, InvalidOption, Plugin, Retryable
 from collect_node.plugin.hosts import InvalidHost, is_allowed, parse_hosts, walk_options
 from collect_node.plugin.options import OptionProblem
+from plugins.option_renames import has_renames, to_current_spelling
 
 Options = TypeVar("Options", bound=msgspec.Struct)
 Path = tuple[str, ...]
@@ -71,7 +72,7 @@ def decode(kind: type[Options], data: Mapping[str, Any]) -> Options:
 
 def converter(kind: type[Options]) -> Callable[[Mapping[str, Any]], Options]:
     """A faster `decode` for many tables. It may raise msgspec.ValidationError, which explains nothing."""
-    if _secret_paths(kind):
+    if _secret_paths(kind) or has_renames(kind):
         return functools.partial(decode, kind)
     return functools.partial(msgspec.convert, type=kind)
 
@@ -162,9 +163,15 @@ def _find_secrets(kind: Any, at: Path) -> Iterator[tuple[Path, bool | None]]:
 def _substituted(
     kind: type[msgspec.Struct], data: Mapping[str, Any], secret: Callable[[str], str]
 ) -> tuple[Any, list[OptionProblem]]:
-    """The data with each `{secret: NAME}` replaced by `secret(NAME)`, and the errors found on the way."""
-    problems: list[OptionProblem] = []
-    plain: Any = data
+    """Return the data in the current spelling, with `secret(NAME)` for each `{secret: NAME}`, and the errors."""
+    plain, old_spellings = to_current_spelling(kind, data)
+    problems = [
+        OptionProblem(
+            pointer=pointer, message=f"is the old name of {new}, which is given too", remedy=f"remove {old}"
+        )
+        for pointer, old, new, is_duplicate in old_spellings
+        if is_duplicate
+    ]
     for path, strict in _secret_paths(kind):
         plain = _replace(plain, path, "", functools.partial(_named, strict, secret, problems))
     return plain, problems

@@ -97,7 +97,7 @@ def plugins_of(*projects: Path) -> Registry:
         groups = tomllib.loads((project / "pyproject.toml").read_text())["project"]["entry-points"]
         groups.pop("collect_node.sql_dialects", None)
         for group, points in groups.items():
-            kind = group.partition(".")[2].removesuffix("s")
+            kind = group.partition(".")[2].removesuffix("s").replace("source", "collector")
             for name, target in points.items():
                 registry.add(kind, name, EntryPoint(name, target, group).load())
     return registry

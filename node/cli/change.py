@@ -152,6 +152,7 @@ async def _apply(client: Client, specs: list[tuple[str, dict[str, Any]]]) -> lis
             if before is None:
                 task = await client.submit_task(spec)
                 print(f"{clean(task.name or task.id)}: submitted")
+                _print_warnings(task)
             else:
                 _print_changes(before, await client.replace_task(before.id, spec, if_match=before.revision))
         except ProblemError as error:
@@ -173,5 +174,9 @@ def _print_changes(before: Task, after: Task) -> None:
         print(f"{name}: unchanged")
     elif after.state in TERMINAL:
         print(f"{name} is {after.state}; `collect run {name}` runs it again", file=sys.stderr)
-    for warning in after.warnings:
-        print(f"warning: {name}: {clean(warning)}", file=sys.stderr)
+    _print_warnings(after)
+
+
+def _print_warnings(task: Task) -> None:
+    for warning in task.warnings:
+        print(f"warning: {clean(task.name or task.id)}: {clean(warning)}", file=sys.stderr)

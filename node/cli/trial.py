@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import sys
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -54,6 +55,8 @@ def try_task(
     except ConfigError as error:
         raise Failure(str(error), USAGE) from None
     tasks = _checked(label, spec, settings)
+    for hint in dict.fromkeys(hint for task in tasks for hint in task.hints):
+        print(f"warning: {label}: {clean(hint)}", file=sys.stderr)
     seen = asyncio.run(_try(tasks[0], settings, max(1, records)))
     folders = {name: str(root.path) for name, root in settings.roots.items()}
     seen.sinks = [line for task in tasks for line in destinations(task.spec, folders)]

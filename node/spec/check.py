@@ -23,13 +23,14 @@ from node.problems import MOST
 from node.spec.effective import Shape
 from node.spec.fields import Step, check_fields, step
 from node.spec.model import SpecContext, split_path
-from node.spec.plugins import PluginChecker, describe_usage
+from node.spec.plugins import MAX_HINTS, PluginChecker, describe_usage
 from node.spec.problems import InvalidSpec, Problems, escape, kind, shown
 from node.spec.rules import check_rules, require_section
 from node.spec.sinks import split_sinks
 from node.spec.tenant_grants import DEFAULT, context_for
 from node.spec.units import with_numbers
 from plugins.files.writing.sink import SUFFIXES
+from plugins.option_renames import has_renames, to_stored_spelling
 from plugins.registry import Registry
 
 S = TypeVar("S", bound=msgspec.Struct)
@@ -48,23 +49,29 @@ _STEP = re.compile(r"\.(?P<key>[^.\[]+)|\[(?P<index>\d+|\.\.\.)\]")
 
 
 class Checked(msgspec.Struct, frozen=True):
-    """A task that passed. `data`: its canonical spec, which `TaskSpec` decodes. Equal tasks have equal bytes."""
+    """A task that passed. `data`: its canonical spec, which `TaskSpec` decodes. Equal tasks have equal bytes.
+
+    `hints`: a warning for each option that was written in an old spelling.
+    """
 
     data: bytes
     tenant: str
     name: str | None
     spec: TaskSpec
+    hints: tuple[str, ...] = ()
 
 
 class Precedent(msgspec.Struct, frozen=True):
     """A task that passed. For a task with the same shape, only the source's options need checking.
 
     `usage`: how these tasks use their source. None if the source has no options that it could ignore.
+    `hints`: those about the sinks and transforms.
     """
 
     shape: Shape
     spec: TaskSpec
     usage: Usage | None
+    hints: tuple[str, ...]
 
     def check(self, text: bytes) -> Checked | None:
         """None if this JSON text needs the full check. Paths, programs and secrets always do."""
@@ -72,11 +79,15 @@ class Precedent(msgspec.Struct, frozen=True):
             self.usage and list(found[1].find_ignored(self.usage))
         ):
             return None
-        spec = msgspec.structs.replace(self.spec, source=found[0])
+        source, hints = found[0], self.hints
+        if has_renames(type(found[1])):
+            source, old_spellings = to_stored_spelling(type(found[1]), source)
+            hints = (*(spelling.format_hint("/source") for spelling in old_spellings[:MAX_HINTS]), *hints)
+        spec = msgspec.structs.replace(self.spec, source=source)
         data = _ENCODER.encode(spec)
         names_more = b'"secret"' in data or "path" in spec.source or "program" in spec.source
         large = len(data) > MAX_BYTES or text.count(b"[") + text.count(b"{") > MAX_DEPTH
-        return None if names_more or large else Checked(data, spec.tenant, spec.name, spec)
+        return None if names_more or large else Checked(data, spec.tenant, spec.name, spec, hints)
 
 
 class SpecChecker:
@@ -150,8 +161,9 @@ class SpecChecker:
             return None
         can_ignore = collector.Options.find_ignored is not PluginOptions.find_ignored
         usage = describe_usage(checked.spec) if can_ignore else None
+        hints = tuple(hint for hint in checked.hints if not hint.startswith("source."))
         try:
-            return Precedent(Shape(text, collector), checked.spec, usage)
+            return Precedent(Shape(text, collector), checked.spec, usage, hints)
         except RecursionError:  # the text has a key twice, and the first value was not checked
             return None
 
@@ -223,7 +235,9 @@ class SpecChecker:
         _encode_within_limit(spec, problems)  # the size bounds the effort of checking the options
         self._check_plugins(spec, problems, single=single)
         problems.raise_any()
-        return Checked(_encode_within_limit(spec, problems), spec.tenant, spec.name, spec)
+        return Checked(
+            _encode_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints)
+        )
 
     def _check_plugins(self, spec: TaskSpec, problems: Problems, *, single: bool) -> None:
         placed, plugins = spec.placement != PlacementSpec(), self.plugins_for(spec)

@@ -21,10 +21,13 @@ from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
 from node.spec.problems import MASK, Problems, kind, shown
 from node.spec.tenant_grants import grant_remedy, own_folder, owns_secret
 from plugins.option_decoding import REMEDY, OptionErrors, decode, list_recipients, refusal, secrets
+from plugins.option_renames import has_renames, to_stored_spelling
 from plugins.registry import Registry, UnknownPlugin
 
 LOOKED_AT = 100
 """Files that a submit checks when a pattern matches many."""
+MAX_HINTS = 20
+"""Old spellings that are reported for one plugin."""
 MAX_LISTED = 10_000
 """Entries of a folder that a submit reads to find them."""
 MAX_PATH = 4096
@@ -70,7 +73,10 @@ class PluginChecker:
     def check(
         self, role: str, table: Any, pointer: str, problems: Problems, *, placed: bool, usage: Usage
     ) -> type[Any] | None:
-        """Check one table. Returns the plugin's class, or None if it is unknown. `role`: source, sink or transform."""
+        """Check one table, and give its options the spelling that the mesh stores. `role`: source, sink or transform.
+
+        Returns the plugin's class, or None if it is unknown.
+        """
         if problems.full:
             return None
         if not isinstance(table, dict):
@@ -93,6 +99,11 @@ class PluginChecker:
         self._check_secrets(plugin, given, options, pointer, problems)
         self._check_program(program_of(table), f"{pointer}/program", problems)
         self._check_paths(role, plugin, options, pointer, problems, placed=placed)
+        if has_renames(plugin.Options):
+            stored, old_spellings = to_stored_spelling(plugin.Options, table)
+            table.clear()
+            table.update(stored)
+            problems.hints += [spelling.format_hint(pointer) for spelling in old_spellings[:MAX_HINTS]]
         return plugin
 
     def check_source(self, table: Any, usage: Usage, problems: Problems, *, placed: bool) -> type[Any] | None:

@@ -59,6 +59,8 @@ class Problems:
 
     def __init__(self) -> None:
         self.items: list[ProblemItem] = []
+        self.hints: list[str] = []
+        """Advice that does not refuse the task."""
 
     @property
     def full(self) -> bool:

@@ -1,4 +1,4 @@
-"""Says what an answer means: records, nothing, wait, try again, or an error with the API's own words.
+"""Decides what to do with a response: accept or ignore it, wait, retry, or fail with the API's own words.
 
 The rules of the task come first, then the defaults:
 
@@ -18,14 +18,14 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
-from collect_node.plugin.options import InvalidOption, about
+from collect_node.plugin.options import InvalidOption, about, formerly
 from plugins.http.fetch import Answer
 from plugins.http.selector import Selector, is_true
 
 LONGEST_WAIT = 86_400.0
 """Seconds. A longer wait is shortened to one day, and after a day without progress a limit fails the run."""
 
-Meaning = Literal["records", "nothing", "wait", "again", "error"]
+Action = Literal["accept", "ignore", "wait", "retry", "fail"]
 
 _AGAIN = frozenset({408, 425})
 _HINTS = {401: "; check the credentials of the task", 404: "; check the URL"}
@@ -48,19 +48,21 @@ class Rule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         str | None,
         about("A path or JMESPath expression in the response that must be true.", "status != 'DONE'"),
     ] = None
-    means: Annotated[
-        Meaning,
+    action: Annotated[
+        Action,
         about(
-            "`records`: read it. `nothing`: there are no records. `wait`: ask again later, for up to a day. "
-            "`again`: ask again, as often as `[retry]` says. `error`: the run fails.",
-            "nothing",
+            "`accept`: read its records. `ignore`: there are no records. `wait`: ask again later, for up to a day. "
+            "`retry`: ask again, as often as `[retry]` says. `fail`: the run fails.",
+            "ignore",
         ),
+        formerly("means", accept="records", ignore="nothing", retry="again", fail="error"),
     ]
-    after: Annotated[
+    retry_after: Annotated[
         float | str | None,
         about(
             "Seconds to wait, or the path to a delay or a retry time in the response.", 5, "header:X-Retry-In"
         ),
+        formerly("after"),
     ] = None
 
     def __post_init__(self) -> None:
@@ -68,7 +70,7 @@ class Rule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             raise InvalidOption(
                 "status", "is missing", remedy="say which answers are meant, with status, when or both"
             )
-        for name, path in (("when", self.when), ("after", self.after)):
+        for name, path in (("when", self.when), ("retry_after", self.retry_after)):
             check_path(name, path)
 
     def fits(self, answer: Answer) -> bool:
@@ -89,37 +91,39 @@ def check_path(field: str, path: Any) -> None:
         ) from None
 
 
-def judge(answer: Answer, rules: Sequence[Rule], now: float) -> Literal["records", "nothing"]:
+def judge(answer: Answer, rules: Sequence[Rule], now: float) -> Literal["accept", "ignore"]:
     """Whether the answer has records to read or none. Raises the error that any other answer means."""
     rule = next((rule for rule in rules if rule.fits(answer)), None)
-    means = _default(answer) if rule is None else rule.means
-    if means in ("records", "nothing"):
-        return means
-    after = None if rule is None else rule.after
-    raise refusal(answer, means, _delay(answer, after, now) if means == "wait" or after is not None else None)
+    action = _default(answer) if rule is None else rule.action
+    if action in ("accept", "ignore"):
+        return action
+    after = None if rule is None else rule.retry_after
+    raise refusal(
+        answer, action, _delay(answer, after, now) if action == "wait" or after is not None else None
+    )
 
 
-def refusal(answer: Answer, means: Meaning, after: float | None = None) -> CollectError:
+def refusal(answer: Answer, action: Action, after: float | None = None) -> CollectError:
     code = f"http-{answer.status}"
-    if means == "wait":
+    if action == "wait":
         return Retryable(answer.words, after=after, patience=LONGEST_WAIT, code=code)
-    if means == "again":
+    if action == "retry":
         return Retryable(answer.words, after=after, code=code)
     return Permanent(answer.words + _HINTS.get(answer.status, ""), code=code)
 
 
-def _default(answer: Answer) -> Meaning:
+def _default(answer: Answer) -> Action:
     status, headers = answer.status, answer.headers
     if status == 202 and answer.request.method == "GET":  # it is being prepared
         return "wait"
     if status < 300:
-        return "records"
+        return "accept"
     if status == 429 or "Retry-After" in headers:
         return "wait"
     if status >= 500 or status in _AGAIN:
-        return "again"
+        return "retry"
     limited = _first(headers, _REMAINING) == "0" or LIMITED.search(answer.excerpt)
-    return "wait" if status == 403 and limited else "error"
+    return "wait" if status == 403 and limited else "fail"
 
 
 def _delay(answer: Answer, after: float | str | None, now: float) -> float | None:

@@ -67,7 +67,7 @@ class Client:
         That holds only if the token is taken as it is. An expression could cut a quoted secret into harmless pieces.
         """
         answer = await self._send(request)
-        if answer.status < 400 and self._auth is not None and _PLAIN_PATH.fullmatch(self._auth.take):
+        if answer.status < 400 and self._auth is not None and _PLAIN_PATH.fullmatch(self._auth.token_path):
             return answer
         return await self._echoes.mask_answer(answer)
 

@@ -61,7 +61,7 @@ class Pages:
         """The page with this state. `values`: the values of all placeholders except the paging ones."""
         values = {**values, **self._paging.values(state)}
         answer = await self._client.ask(lambda grant: self._request(state, values, grant))
-        if self._judge(answer, later=bool(state)) == "nothing":
+        if self._judge(answer, later=bool(state)) == "ignore":
             return Page(size=len(answer.body))
         self._check_readable(answer)
         items = items_of(answer, self._path, first=not state)
@@ -75,11 +75,11 @@ class Pages:
     def _judge(self, answer: Answer, *, later: bool) -> str:
         """`later`: this is not the first page."""
         try:
-            return judge(answer, self._endpoint.answers, self._client.now())
+            return judge(answer, self._endpoint.response_actions, self._client.now())
         except Permanent as error:
             if answer.status != 404 and not (later and answer.status in BEYOND):
                 raise
-            rule = f'answers = [{{status = {answer.status}, means = "nothing"}}]'
+            rule = f'response_actions = [{{status = {answer.status}, action = "ignore"}}]'
             raise Permanent(
                 f"{error}; if this means that there are no records, set {rule}", code=error.code
             ) from None

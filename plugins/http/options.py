@@ -17,6 +17,7 @@ from collect_node.plugin.options import (
     about,
     check_headers,
     check_hosts,
+    formerly,
     report_ignored,
 )
 from plugins.formats import check_layouts
@@ -68,13 +69,15 @@ class Endpoint(PluginOptions, kw_only=True):
             "meta.next_cursor",
         ),
     ] = None
-    more: Annotated[
+    has_more: Annotated[
         str | None,
         about("Whether another page follows. False, 0 or nothing: this page is the last.", "meta.has_more"),
+        formerly("more"),
     ] = None
-    answers: Annotated[
+    response_actions: Annotated[
         list[Rule],
-        about("Rules for responses that the defaults would misread.", [{"status": 404, "means": "nothing"}]),
+        about("Rules for responses that the defaults would misread.", [{"status": 404, "action": "ignore"}]),
+        formerly("answers"),
     ] = []
     cache: Annotated[
         Annotated[float, msgspec.Meta(ge=0, le=1e8)] | None,
@@ -96,7 +99,7 @@ class Endpoint(PluginOptions, kw_only=True):
         for field in ("url", "params", "headers", "body"):
             if (fault := misspelt(getattr(self, field))) is not None:
                 raise InvalidOption(field, fault, remedy="see the placeholders in docs/plugins/http.md")
-        for field in ("records", "next", "more"):
+        for field in ("records", "next", "has_more"):
             check_path(field, getattr(self, field))
         self._check_paging()
 
@@ -138,9 +141,10 @@ class HttpOptions(Endpoint, kw_only=True):
         ),
     ] = []
     auth: Annotated[Auth | None, about("How to sign in.")] = None
-    add: Annotated[
+    add_fields: Annotated[
         dict[str, Any],
         about("Fields to add to each record.", {"project": "{parent.id}", "read_at": "{now}"}),
+        formerly("add"),
     ] = {}
     formats: Annotated[
         dict[str, str],
@@ -193,16 +197,18 @@ class HttpOptions(Endpoint, kw_only=True):
 
     def _find_ignored_in(self, endpoint: Endpoint, depth: int, usage: Usage) -> Iterator[OptionProblem]:
         """`depth`: how many parents the endpoint has."""
-        if endpoint.more and endpoint.next == "":
-            yield report_ignored("more", 'with next = "", which reads one page', "remove next")
-        for index, rule in enumerate(endpoint.answers):
-            if rule.after is not None and rule.means not in ("wait", "again"):
-                yield report_ignored(f"answers/{index}/after", f'with means = "{rule.means}"')
-        for field in ("url", "params", "headers", "body", "add"):
+        if endpoint.has_more and endpoint.next == "":
+            yield report_ignored("has_more", 'with next = "", which reads one page', "remove next")
+        for index, rule in enumerate(endpoint.response_actions):
+            if rule.retry_after is not None and rule.action not in ("wait", "retry"):
+                yield report_ignored(
+                    f"response_actions/{index}/retry_after", f'with action = "{rule.action}"'
+                )
+        for field in ("url", "params", "headers", "body", "add_fields"):
             template = getattr(endpoint, field, None)
             yield from find_ignored_formats(field, template)
             for name in places(template):
-                if field == "add" and name in (*PAGING, "token"):
+                if field == "add_fields" and name in (*PAGING, "token"):
                     yield report_placeholder(field, name, "it has a value only in a request")
                 elif reason := self._explain_placeholder(name, endpoint, depth, usage):
                     yield report_placeholder(field, name, reason)

@@ -69,7 +69,7 @@ class Paging:
         if endpoint.next == "":
             self.kind = "once"
         self._next = Selector(endpoint.next) if endpoint.next else None
-        self._more = Selector(endpoint.more) if endpoint.more else None
+        self._more = Selector(endpoint.has_more) if endpoint.has_more else None
         self._records = endpoint.records or "@"
 
     def values(self, state: Mapping[str, Any]) -> dict[str, Any]:
@@ -136,7 +136,7 @@ class Paging:
             raise Permanent(
                 f"{answer.request}: the page {'repeats the one before' if count else 'is empty'}, but the response "
                 f"says that there is more ({sign}); ask for less at once, for example with window, or say with the "
-                "option more when the pages end",
+                "option has_more when the pages end",
                 code="paging",
             )
 
@@ -160,14 +160,15 @@ class Paging:
         empty = 0 if count else state.get("empty", 0) + 1
         if empty > (limit := MAX_EMPTY_PROMISED if promised else MAX_EMPTY):
             raise Permanent(
-                f"{answer.request}: {limit:,} empty pages in a row each lead to another page; say with the option more "
-                f'when the pages end. If an empty page is the end, set more = "length({self._records}) > `0`"',
+                f"{answer.request}: {limit:,} empty pages in a row each lead to another page; say with "
+                "the option has_more when the pages end. If an empty page is the end, "
+                f'set has_more = "length({self._records}) > `0`"',
                 code="paging",
             )
         return {**following, "empty": empty} if empty else following
 
     def _read_own_flag(self, answer: Answer) -> str | None:
-        """The option `more` as a sign, if it names a flag of the API. An expression is only the task's own guess."""
+        """The option `has_more` as a sign, if it names a flag of the API. An expression is only a guess."""
         more = self._more
         return (
             f"{more.path} = True" if more is not None and more.plain and more.find(answer) is True else None

@@ -25,7 +25,7 @@ def items_of(answer: Answer, path: Selector, *, first: bool) -> list[Any]:
     document = answer.document
     found = path.search(document)
     if _is_error(document, found, first=first, whole=not path.path):
-        raise refusal(answer, "wait" if LIMITED.search(answer.excerpt) else "error")
+        raise refusal(answer, "wait" if LIMITED.search(answer.excerpt) else "fail")
     if isinstance(found, list):
         return found
     if found is None:

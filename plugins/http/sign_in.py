@@ -23,6 +23,7 @@ from collect_node.plugin.options import (
     about,
     check_headers,
     check_hosts,
+    formerly,
     report_ignored,
 )
 from plugins.http.answer import check_path, judge
@@ -55,9 +56,9 @@ _USES = {
         "scope",
         "headers",
         "body",
-        "take",
+        "token_path",
     },
-    "login": {"url", "headers", "body", "take"},
+    "login": {"url", "headers", "body", "token_path"},
 }
 
 
@@ -87,8 +88,10 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         AnySecret,
         about("The body of the request that signs in.", {"user": "reader", "password": {"secret": "PW"}}),
     ] = None
-    take: Annotated[
-        str, about("The path of the token in the response. Without it, a login uses cookies.", "data.token")
+    token_path: Annotated[
+        str,
+        about("The path of the token in the response. Without it, a login uses cookies.", "data.token"),
+        formerly("take"),
     ] = ""
 
     def __post_init__(self) -> None:
@@ -106,7 +109,7 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             if getattr(self, field):
                 check_hosts(field, getattr(self, field))
         check_headers(self.headers)
-        check_path("take", self.take)
+        check_path("token_path", self.token_path)
 
     def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         for field in self.__struct_fields__:
@@ -186,12 +189,12 @@ class Session:
             judge(answer, (), self._clock())
         cookies = "; ".join(f"{name}={value}" for name, value in answer.cookies.items())
         sent = {"Cookie": cookies} if cookies else {}
-        if auth.take:
-            grant = _bearer(self._taken(answer, auth.take))
+        if auth.token_path:
+            grant = _bearer(self._taken(answer, auth.token_path))
             return msgspec.structs.replace(grant, headers={**sent, **grant.headers})
         if not cookies:
             raise Permanent(
-                f"{answer.words}: the answer to the login sets no cookie; name the path of its token in auth.take",
+                f"{answer.words}: the login sets no cookie; name the path of its token in auth.token_path",
                 code="sign-in",
             )
         return Grant(headers=sent)
@@ -217,7 +220,7 @@ class Session:
                 break
         assert answer is not None
         judge(answer, (), self._clock())
-        token = self._taken(answer, auth.take or "access_token")
+        token = self._taken(answer, auth.token_path or "access_token")
         self._refresh_token = Selector("refresh_token").find(answer) or self._refresh_token
         lifetime = Selector("expires_in").find(answer)
         return _bearer(token, self._clock() + float(lifetime) if lifetime else float("inf"))
@@ -227,7 +230,7 @@ class Session:
         token = Selector(path).find(answer)
         if not token:
             raise Permanent(
-                f"{answer.request}: the answer has no {path!r}; name the path of the token in auth.take",
+                f"{answer.request}: the answer has no {path!r}; name the path of the token in auth.token_path",
                 code="sign-in",
             )
         return str(token)

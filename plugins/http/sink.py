@@ -1,6 +1,6 @@
 """Webhooks: posts the records to a URL.
 
-A request holds up to `batch` records. It has a key that stays the same when the request is repeated, so that the
+A request holds up to `batch_size` records. It has a key that stays the same when the request is repeated, so that the
 receiver can ignore duplicates. With a `secret` requests are signed as Standard Webhooks (standardwebhooks.com).
 
 A webhook cannot store positions, so the shard continues from its last reported position. Each batch is committed at
@@ -38,6 +38,7 @@ from collect_node.plugin.options import (
     Usage,
     about,
     check_headers,
+    formerly,
 )
 from plugins.http.answer import judge
 from plugins.http.client import Client
@@ -55,12 +56,12 @@ class WebhookOptions(PluginOptions, kw_only=True):
     url: Annotated[str, about("Where to post the records.", "https://example.org/hooks/orders")]
     headers: Annotated[dict[str, MaybeSecret], about("Headers.", {"X-Team": "data"})] = {}
     auth: Annotated[Auth | None, about("How to sign in.")] = None
-    batch: Annotated[int, about("The most records in one request.", 1)] = 500
+    batch_size: Annotated[int, about("The most records in one request.", 1), formerly("batch")] = 500
     body: Annotated[
         AnySecret,
         about(
-            "The body, sent as JSON: the list `{records}`, or a form of your own. With `batch = 1` it may also have "
-            "`{record.name}`.",
+            "The body, sent as JSON: the list `{records}`, or a form of your own. With `batch_size = 1` it may "
+            "also have `{record.name}`.",
             {"text": "New order: {record.id}"},
         ),
     ] = "{records}"
@@ -72,12 +73,14 @@ class WebhookOptions(PluginOptions, kw_only=True):
     def __post_init__(self) -> None:
         check_url(self.url)
         check_headers(self.headers)
-        if self.batch < 1:
-            raise InvalidOption("batch", "is not positive", allowed="1 or more")
+        if self.batch_size < 1:
+            raise InvalidOption("batch_size", "is not positive", allowed="1 or more")
         if (fault := misspelt(self.body)) is not None:
-            raise InvalidOption("body", fault, remedy="use {records}, or {record.name} with batch = 1")
-        if self.batch > 1 and any(name.partition(".")[0] == "record" for name in places(self.body)):
-            raise InvalidOption("batch", "is above 1, so there is no single {record}", remedy="batch = 1")
+            raise InvalidOption("body", fault, remedy="use {records}, or {record.name} with batch_size = 1")
+        if self.batch_size > 1 and any(name.partition(".")[0] == "record" for name in places(self.body)):
+            raise InvalidOption(
+                "batch_size", "is above 1, so there is no single {record}", remedy="batch_size = 1"
+            )
 
     def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
         if self.auth is not None:
@@ -113,8 +116,8 @@ class WebhookSink(AppendSink[WebhookOptions]):
         if batch.start != self._start:
             self._start, self._sent = batch.start, set()
         left = [record for record in batch.records if id(record) not in self._sent]
-        for first in range(0, len(left), self.options.batch):
-            await self._post(left[first : first + self.options.batch])
+        for first in range(0, len(left), self.options.batch_size):
+            await self._post(left[first : first + self.options.batch_size])
 
     async def _post(self, records: list[Record]) -> None:
         options = self.options

@@ -58,7 +58,7 @@ class HttpSource(Source[HttpOptions]):
     modes = frozenset({"full", "incremental", "range"})
     sharded = False
     limits_own_rate = True
-    operational_options = frozenset({"answers", "auth", "cache", "headers", "max_bytes", "timeout"})
+    operational_options = frozenset({"response_actions", "auth", "cache", "headers", "max_bytes", "timeout"})
 
     @staticmethod
     def list_hosts(options: HttpOptions) -> list[str]:
@@ -73,7 +73,7 @@ class HttpSource(Source[HttpOptions]):
         for endpoint in self.options.endpoints:
             home = origin(endpoint.url) or home
             levels.append(Pages(endpoint, self.options, client, home))
-        self._levels = Levels(levels, list(places(self.options.add)))
+        self._levels = Levels(levels, list(places(self.options.add_fields)))
         self._host = None if home is None else home.host
 
     async def warm_up(self) -> None:
@@ -147,9 +147,9 @@ class HttpSource(Source[HttpOptions]):
                     yield batch
 
     def _finish(self, batch: Batch, selection: Selection, values: Values) -> None:
-        """Add the fields of the option `add`, then leave out the records that the run did not ask for."""
-        if self.options.add and batch.records:
-            more = place(self.options.add, values)
+        """Add the fields of the option `add_fields`, then leave out the records that the run did not ask for."""
+        if self.options.add_fields and batch.records:
+            more = place(self.options.add_fields, values)
             batch.records = [{**record, **more} for record in batch.records]
         selection.apply(batch)
         batch.dropped = [*batch.dropped, *self._levels.dropped]

@@ -18,7 +18,7 @@ from bson.min_key import MinKey
 from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, Record, Rejected, ShardPlan
-from collect_node.plugin.options import Idle, about
+from collect_node.plugin.options import Idle, about, formerly
 from plugins.mongodb.connection import MongoOptions, explained
 from plugins.mongodb.queries import after
 from plugins.mongodb.source import MongoSource, highest, pages
@@ -39,10 +39,12 @@ _RAW: CodecOptions[RawBSONDocument] = CodecOptions(document_class=RawBSONDocumen
 class MongoChangesOptions(MongoOptions, kw_only=True):
     """What to follow."""
 
-    existing: Annotated[
-        bool, about("Whether the first run begins by reading the existing documents.", False)
+    initial_snapshot: Annotated[
+        bool,
+        about("Whether the first run begins by reading the existing documents.", False),
+        formerly("existing"),
     ] = True
-    idle: Idle = 5.0
+    idle_timeout: Idle = 5.0
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
@@ -62,7 +64,7 @@ class MongoChanges(MongoSource):
     modes = frozenset({"incremental"})
     sharded = False
     resumes_last_run = True
-    operational_options = frozenset({"idle", "password", "timeout"})
+    operational_options = frozenset({"idle_timeout", "password", "timeout"})
     Options = MongoChangesOptions
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
@@ -78,9 +80,11 @@ class MongoChanges(MongoSource):
         with explained(options):
             collection = await self._mongo.existing()
             place = (
-                await _begin(collection, existing=options.existing) if known is None else from_position(known)
+                await _begin(collection, existing=options.initial_snapshot)
+                if known is None
+                else from_position(known)
             )
-            async for part in _parts(collection, place, context, options.idle):
+            async for part in _parts(collection, place, context, options.idle_timeout):
                 end = as_position(part.end)
                 yield Batch(
                     stream=options.stream,

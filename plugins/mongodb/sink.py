@@ -57,7 +57,7 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
         dict[str, Kind],
         about(
             "Fields to store with a type that JSON lacks. A dot leads into objects and lists.",
-            {"_id": "id", "paid_at": "date", "items.price": "decimal"},
+            {"_id": "objectid", "paid_at": "date", "items.price": "decimal"},
         ),
     ] = msgspec.field(default_factory=dict)
 
@@ -293,7 +293,7 @@ def _conditions(erasure: Erasure) -> list[dict[str, Any]]:
     for text in erasure.values:
         with contextlib.suppress(ValueError):
             values += [int(text)] if str(int(text)) == text and int(text).bit_length() < 64 else []
-        for kind in ("id", "uuid"):
+        for kind in ("objectid", "uuid"):
             with contextlib.suppress(ValueError):
                 values += typed({"value": text}, {"value": kind}, {}).values()
     return [{"$in": values}]

@@ -19,7 +19,7 @@ import struct
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import bson
 from bson import json_util
@@ -38,6 +38,7 @@ from bson.regex import Regex
 from bson.timestamp import Timestamp
 
 from collect_node.plugin import Permanent, Record, Rejected, ordering
+from collect_node.plugin.options import formerly
 
 _EXTENDED = json_util.RELAXED_JSON_OPTIONS
 
@@ -151,7 +152,7 @@ def kind_of(value: Any) -> str:
     return _WORDS.get(type(value), "other")
 
 
-Kind = Literal["binary", "date", "decimal", "id", "uuid"]
+Kind = Annotated[Literal["binary", "date", "decimal", "objectid", "uuid"], formerly(objectid="id")]
 
 
 _KINDS: dict[str, Kind] = {"timestamp": "date", "binary": "binary", "decimal": "decimal"}
@@ -168,7 +169,7 @@ _ENCODERS: dict[Kind, Callable[[Any], Any]] = {
     "binary": lambda value: base64.b64decode(value, validate=True),
     "date": _date,
     "decimal": lambda value: Decimal128(str(value)),
-    "id": ObjectId,
+    "objectid": ObjectId,
     "uuid": lambda value: Binary.from_uuid(uuid.UUID(value)),
 }
 

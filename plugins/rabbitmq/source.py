@@ -52,7 +52,7 @@ class RabbitSourceOptions(RabbitOptions, kw_only=True):
         dict[str, Property],
         about("Fields that are filled from the properties of the message.", {"id": "message_id"}),
     ] = msgspec.field(default_factory=dict)
-    idle: Idle = 5.0
+    idle_timeout: Idle = 5.0
     limit: Annotated[
         Annotated[int, msgspec.Meta(ge=1)] | None, about("End the run after this many messages.", 10_000)
     ] = None
@@ -65,7 +65,7 @@ class RabbitSource(Source[RabbitSourceOptions]):
     modes = frozenset({"incremental"})
     resumes_last_run = True
     replayable = False
-    operational_options = frozenset({"idle", "limit", "password"})
+    operational_options = frozenset({"idle_timeout", "limit", "password"})
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -143,7 +143,7 @@ class RabbitSource(Source[RabbitSourceOptions]):
 
     async def _take(self, context: CollectContext, count: int) -> "list[DeliveredMessage]":
         """The messages that have arrived, at least one. An empty list ends the run."""
-        limit, idle = self.options.limit, self.options.idle
+        limit, idle = self.options.limit, self.options.idle_timeout
         most = context.batch_records if limit is None else min(context.batch_records, limit - count)
         if most <= 0:
             return []

@@ -110,7 +110,7 @@ class Cancellation:
 class RedisBaseSource(Source):
     """The base class of all Redis sources. Each reads one shard."""
 
-    operational_options = frozenset({"idle", "password"})
+    operational_options = frozenset({"idle_timeout", "password"})
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)

@@ -45,7 +45,7 @@ class RedisListOptions(RedisOptions, kw_only=True):
         about("The end to take from. Programs that use LPUSH and RPOP take from the right.", "right"),
     ] = "left"
     format: Format = "json"
-    idle: Idle = 5.0
+    idle_timeout: Idle = 5.0
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
@@ -77,7 +77,7 @@ class RedisList(RedisBaseSource):
             redis = await self._begin(context.request.task)
             count = self._stored = begun
             changed, most = clock(), context.batch_records
-            while options.idle == "never" or clock() - changed < float(options.idle):
+            while options.idle_timeout == "never" or clock() - changed < float(options.idle_timeout):
                 bodies = await self._take(redis, most)
                 if not bodies:
                     cancellation.check()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Stream
-from collect_node.plugin.options import Idle, about
+from collect_node.plugin.options import Idle, about, formerly
 from plugins.redis.connection import Cancellation, RedisBaseSource, RedisOptions, explained
 from plugins.redis.values import text, texts
 
@@ -26,8 +26,10 @@ class RedisStreamOptions(RedisOptions, kw_only=True):
     """What to read."""
 
     key: Annotated[str, about("The key of the stream.", "orders", min_length=1)]
-    existing: Annotated[bool, about("Whether the first run begins with the existing entries.", False)] = True
-    idle: Idle = 5.0
+    initial_snapshot: Annotated[
+        bool, about("Whether the first run begins with the existing entries.", False), formerly("existing")
+    ] = True
+    idle_timeout: Idle = 5.0
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
@@ -60,7 +62,7 @@ class RedisStream(RedisBaseSource):
             redis = await self._connection.redis()
             last, count = await self._ends(redis)
             removed = last.number - count
-            place = _Place(*known) if known else _Place("0-0", removed) if options.existing else last
+            place = _Place(*known) if known else _Place("0-0", removed) if options.initial_snapshot else last
             if known is None or removed > place.number:
                 lost = [
                     Dropped(
@@ -71,7 +73,7 @@ class RedisStream(RedisBaseSource):
                 yield Batch(options.stream, [], position, list(place), dropped=lost if known else [])
                 position = list(place)
             changed, most = clock(), context.batch_records
-            while options.idle == "never" or clock() - changed < float(options.idle):
+            while options.idle_timeout == "never" or clock() - changed < float(options.idle_timeout):
                 answer: Any = await redis.xread({options.key: place.id}, count=most, block=int(PAUSE * 1000))
                 if not answer:
                     cancellation.check()

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Source, Stream
-from collect_node.plugin.options import Idle, InvalidOption, about
+from collect_node.plugin.options import Idle, InvalidOption, about, formerly
 from plugins.sql import relation
 from plugins.sql.connection import HARMLESS, SqlOptions, connected
 from plugins.sql.database import matching
@@ -36,8 +36,10 @@ class MysqlChangesOptions(SqlOptions):
     """What to follow."""
 
     table: Annotated[str, about("The table. It needs a primary key.", "orders")]
-    existing: Annotated[bool, about("Whether the first run begins with the existing rows.", False)] = True
-    idle: Idle = 5.0
+    initial_snapshot: Annotated[
+        bool, about("Whether the first run begins with the existing rows.", False), formerly("existing")
+    ] = True
+    idle_timeout: Idle = 5.0
     stream: Annotated[str, about("A label for the records. By default the name of the table.", "orders")] = ""
 
     def __post_init__(self) -> None:
@@ -53,7 +55,7 @@ class MysqlChanges(Source[MysqlChangesOptions]):
 
     modes = frozenset({"incremental"})
     resumes_last_run = True
-    operational_options = HARMLESS | {"idle"}
+    operational_options = HARMLESS | {"idle_timeout"}
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -120,7 +122,7 @@ class MysqlChanges(Source[MysqlChangesOptions]):
         known = context.resume or (None if since is None else since.value)
         await check_settings(db)
         if known is None:
-            place = msgspec.structs.replace(await end_of_log(db), copying=options.existing)
+            place = msgspec.structs.replace(await end_of_log(db), copying=options.initial_snapshot)
         else:
             place = msgspec.convert(known, Place)
         if context.resume is None:
@@ -136,7 +138,11 @@ class MysqlChanges(Source[MysqlChangesOptions]):
             yield await _current(db, one, some.rows), some.place
             if some.rows:
                 changed = time.monotonic()
-            elif not some.behind and options.idle != "never" and time.monotonic() - changed >= options.idle:
+            elif (
+                not some.behind
+                and options.idle_timeout != "never"
+                and time.monotonic() - changed >= options.idle_timeout
+            ):
                 return
 
 

@@ -157,7 +157,7 @@ async def delete_rows(db: Database, table: str, keys: Sequence[ForeignKey], wher
     if child := await find_referring_table(db, keys, where):
         raise Permanent(
             f"{db.where}: cannot delete rows of table {table}, because rows of {child} refer to them; delete or "
-            'change the referring rows and retry, or use mode upsert with gone = "mark"',
+            'change the referring rows and retry, or use mode upsert with on_delete = "soft_delete"',
             code="refused",
         )
     await db.delete(table, where)

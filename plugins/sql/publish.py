@@ -14,14 +14,21 @@ from plugins.sql.ownership import Claim, Ownership
 from plugins.sql.state import HELD, MOVING, POSITIONS, SHOWN, TABLES, TARGETS, State, age
 from plugins.sql.transfer import Transfer
 from plugins.sql.verify import Verifier
-from plugins.sql.writer import Gone
+from plugins.sql.writer import OnDelete
 
 
 class Publisher:
     """One publish of one run."""
 
     def __init__(
-        self, db: Database, state: State, fitter: Fitter, ownership: Ownership, *, run: RunSummary, gone: Gone
+        self,
+        db: Database,
+        state: State,
+        fitter: Fitter,
+        ownership: Ownership,
+        *,
+        run: RunSummary,
+        on_delete: OnDelete,
     ) -> None:
         self._db = db
         self._state = state
@@ -30,7 +37,7 @@ class Publisher:
         self._transfer = Transfer(db, fitter, ownership)
         self._verifier = Verifier(db, state, fitter)
         self._run = run
-        self._gone = gone
+        self._on_delete = on_delete
 
     async def publish(self) -> None:
         run, state, mine = self._run, self._state, (self._run.generation, self._run.run)
@@ -48,7 +55,7 @@ class Publisher:
                 return
             await state.move(run.run, run.shards, HELD, MOVING)
             await self._transfer_rows(tables, replaces=replaces, first=before is None)
-            if run.replaces and run.complete and self._gone != "keep":
+            if run.replaces and run.complete and self._on_delete != "keep":
                 await self._sweep()
             await state.move(run.run, run.shards, MOVING, SHOWN)
             await self._verifier.record_counts()
@@ -91,7 +98,7 @@ class Publisher:
         if [*map(tuple, await self._state.rows(TARGETS, "run"))] == [(run.run,)]:
             names = await self._list_tables()
             async with self._verifier.noting_deletions(names):
-                await self._transfer.sweep(names, task=run.task, run=run.run, gone=self._gone)
+                await self._transfer.sweep(names, task=run.task, run=run.run, on_delete=self._on_delete)
 
     async def _refuse_late(self, before: tuple[int, str]) -> None:
         """Handle a publish that comes after a newer run was published.

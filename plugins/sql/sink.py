@@ -31,7 +31,7 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
-from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, report_ignored
+from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, formerly, report_ignored
 from plugins.sql.columns import Fitter
 from plugins.sql.connection import SqlOptions, connected, paths
 from plugins.sql.database import KIND, KINDS, Database
@@ -41,7 +41,7 @@ from plugins.sql.publish import Publisher
 from plugins.sql.state import HELD, POSITIONS, SHOWN, TARGETS, State, Stored, encoded
 from plugins.sql.url import load_dialects
 from plugins.sql.verify import Verifier
-from plugins.sql.writer import Gone, Pending, Refusal, Writer
+from plugins.sql.writer import OnDelete, Pending, Refusal, Writer
 
 STREAM = "{stream}"
 MOST = 20_000
@@ -71,13 +71,15 @@ class SqlSinkOptions(SqlOptions):
         ),
     ] = {}
 
-    gone: Annotated[
-        Gone,
+    on_delete: Annotated[
+        OnDelete,
         about(
-            "With `upsert`: what becomes of rows that the source no longer has. `mark` writes the time into the column "
-            "`_deleted_at`. A full run finds such rows at its end; a source of changes reports them.",
+            "With `upsert`: what happens to rows that were deleted in the source. `soft_delete` writes the time "
+            "into the column `_deleted_at`. A full run finds such rows at its end; "
+            "a source of changes reports them.",
             "delete",
         ),
+        formerly("gone", soft_delete="mark"),
     ] = "keep"
 
     def __post_init__(self) -> None:
@@ -98,8 +100,10 @@ class SqlSinkOptions(SqlOptions):
 
     def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
-        if self.gone != "keep" and usage.mode != "upsert":
-            yield report_ignored("gone", 'unless the mode of the sink is "upsert"', "give the sink a key")
+        if self.on_delete != "keep" and usage.mode != "upsert":
+            yield report_ignored(
+                "on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key"
+            )
 
 
 class SqlSink(Sink[SqlSinkOptions]):
@@ -146,7 +150,7 @@ class SqlSink(Sink[SqlSinkOptions]):
             staged=staged,
             replaces=context.replaces or newer,
             several=STREAM in self.options.table,
-            gone=self.options.gone,
+            on_delete=self.options.on_delete,
         )
         if STREAM not in self.options.table:
             await self._writer.destination(self.options.table)
@@ -201,7 +205,7 @@ class SqlSink(Sink[SqlSinkOptions]):
     async def publish(self, run: RunSummary) -> None:
         db = await self._connected(run.task)
         await Publisher(
-            db, self._state, self._fitter, self._ownership, run=run, gone=self.options.gone
+            db, self._state, self._fitter, self._ownership, run=run, on_delete=self.options.on_delete
         ).publish()
 
     async def read_history(self, task: str) -> SinkHistory:
@@ -236,7 +240,7 @@ class SqlSink(Sink[SqlSinkOptions]):
 
     async def _restart_emptied_upsert(self, context: SinkContext) -> None:
         verifier = await self._verifier(context.task)
-        await verifier.restart_emptied_upsert(context, deletes=self.options.gone != "keep")
+        await verifier.restart_emptied_upsert(context, deletes=self.options.on_delete != "keep")
 
     async def _verifier(self, task: str) -> Verifier:
         return Verifier(await self._connected(task), self._state, self._fitter)

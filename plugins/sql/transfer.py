@@ -16,7 +16,7 @@ from plugins.sql.constraints import (
 from plugins.sql.database import VALUE, Column, Condition, Database, ForeignKey
 from plugins.sql.ownership import Claim, Ownership
 from plugins.sql.state import SHARD
-from plugins.sql.writer import RUN, Gone, keys_of, marking
+from plugins.sql.writer import RUN, OnDelete, keys_of, marking
 
 
 class Transfer:
@@ -69,7 +69,7 @@ class Transfer:
             if name in self._staged:
                 await self._insert(name, shards, merge_keys[name])
 
-    async def sweep(self, names: Sequence[str], *, task: str, run: str, gone: Gone) -> None:
+    async def sweep(self, names: Sequence[str], *, task: str, run: str, on_delete: OnDelete) -> None:
         """Delete or mark the rows that earlier runs wrote and this run has not seen."""
         noted_keys = {
             name: table for name in names if (table := await self._fitter.table(keys_of(task, name)))
@@ -81,7 +81,7 @@ class Transfer:
             same = " AND ".join(f"{noted}.{column} = {place}.{column}" for column in key)
             old = f"{self._db.quoted(RUN)} <> {VALUE}"
             where = f"EXISTS (SELECT 1 FROM {noted} WHERE {same} AND {old})"
-            if gone == "delete":
+            if on_delete == "delete":
                 await delete_rows(self._db, place, references, Condition(where, (run,)))
             else:
                 await self._db.run(*marking(self._db, place, where), run)

@@ -24,7 +24,7 @@ from plugins.sql.database import Column, Database, ForeignKey, Table, matching
 from plugins.sql.ownership import Claim, Ownership
 from plugins.sql.state import SHARD, TABLES, State
 
-Gone = Literal["keep", "delete", "mark"]
+OnDelete = Literal["keep", "delete", "soft_delete"]
 RUN, DELETED_AT = "_collect_run", "_deleted_at"
 """Column names: the run, in the table of keys; the time of deletion, in the user's table."""
 CHANGE, DELETE = "_change", "delete"
@@ -98,7 +98,7 @@ class Writer:
         staged: bool,
         replaces: bool,
         several: bool,
-        gone: Gone,
+        on_delete: OnDelete,
     ) -> None:
         self._db = db
         self._state = state
@@ -108,7 +108,7 @@ class Writer:
         self._staged = staged
         self._replaces = replaces
         self._several = several
-        self._gone = gone
+        self._on_delete = on_delete
         self._key = context.key if context.mode == "upsert" else ()
         self._destinations: dict[str, Destination] = {}
 
@@ -170,14 +170,14 @@ class Writer:
         """Make the tables fit the records, and return the writes in their order. Call it outside of transactions."""
         destination = await self.destination(name)
         earlier, deleted, current = _sort_changes(pending.records, self._key)
-        if self._gone == "delete":
+        if self._on_delete == "delete":
             earlier = []
         writes = await self._prepare_rows(name, earlier, pending.fields)
         if deleted:
             values = columnar(deleted)
-            if self._gone == "keep":  # the row shows that it was deleted
+            if self._on_delete == "keep":  # the row shows that it was deleted
                 await self._fit(name, values, pending.fields)
-            elif self._gone == "mark":
+            elif self._on_delete == "soft_delete":
                 await self._fit(name, {field: values[field] for field in self._key}, pending.fields)
             elif not self._staged:
                 destination.references = await self._fitter.find_foreign_keys(name, incoming=True)
@@ -232,7 +232,7 @@ class Writer:
         if self._key:
             write = _keep_last_of_each(write, self._key)
         table = await self._fit(name, write.values, hints)
-        if notes_keys := bool(self._key) and self._gone != "keep" and CHANGE not in write.values:
+        if notes_keys := bool(self._key) and self._on_delete != "keep" and CHANGE not in write.values:
             await self._fitter.keys(
                 keys_of(self._context.task, name), self._destinations[name].table, self._key, RUN
             )
@@ -255,7 +255,7 @@ class Writer:
         computed = {*map(self._db.folded, (await self._fitter.read_rules(name)).generated)}
         values = {field: column for field, column in values.items() if self._db.folded(field) not in computed}
         hints = {**hints, DELETED_AT: "timestamp", SHARD: "text"}
-        if self._gone == "mark":
+        if self._on_delete == "soft_delete":
             values = {**values, DELETED_AT: []}
         await self._ownership.claim_fields(name, values)
         if self._staged:
@@ -378,7 +378,7 @@ class Writer:
         return [*encoded]
 
     async def _delete(self, write: Write) -> None:
-        """Delete or mark rows. With `gone = "keep"`, set only the fields that the report of the deletion has."""
+        """Delete or mark rows. With `on_delete = "keep"`, set only the fields that the report of the deletion has."""
         db, destination = self._db, self._destinations[write.name]
         place, columns = (
             self._fitter.place(destination.table),
@@ -388,16 +388,18 @@ class Writer:
             return  # the table does not exist yet
         groups: dict[tuple[Any, ...], list[list[Any]]] = {}
         for record in write.records:
-            notes = [field for field in (CHANGE, CHANGED_AT) if field in columns and self._gone == "keep"]
+            notes = [
+                field for field in (CHANGE, CHANGED_AT) if field in columns and self._on_delete == "keep"
+            ]
             changes = tuple((field, record[field]) for field in notes if record.get(field) is not None)
             groups.setdefault(changes, []).append([record[field] for field in self._key])
         for changes, keys in groups.items():
             for start in range(0, len(keys), PORTION):
                 where = matching(db, [columns[field] for field in self._key], keys[start : start + PORTION])
-                if self._gone == "delete":
+                if self._on_delete == "delete":
                     await delete_rows(db, place, destination.references, where)
                     await self._state.note_deleted(destination.table, len(keys[start : start + PORTION]))
-                elif self._gone == "mark":
+                elif self._on_delete == "soft_delete":
                     await db.run(*marking(db, place, where.text), *where.values)
                 else:
                     bound = {

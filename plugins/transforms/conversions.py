@@ -9,7 +9,7 @@ from collect_node.plugin.exact_json import text_of
 from plugins import formats
 from plugins.files.reading.casts import Cast, Type, cast
 
-KINDS = {"date": "date", "instant": "timestamp", "integer": "", "number": ""}
+KINDS = {"date": "date", "timestamp": "timestamp", "integer": "", "number": ""}
 """The types whose values may be written in several ways -> what `Batch.fields` calls them, if JSON does not show it."""
 
 _DONE: dict[Type, frozenset[type]] = {

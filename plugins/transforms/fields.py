@@ -51,7 +51,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
     types: Annotated[
         dict[str, Type],
         about(
-            "The types of fields: `integer`, `number` (with all its digits), `boolean`, `date`, `instant` (a time), "
+            "The types of fields: `integer`, `number` (with all its digits), `boolean`, `date`, `timestamp`, "
             "`json` or `text`. An empty text becomes null.",
             {"price": "number", "sold": "date"},
         ),

@@ -143,7 +143,7 @@ async def test_sink(mongodb: str, database: Database[dict[str, Any]], mode: str)
 async def test_changes(mongodb: str, database: Database[dict[str, Any]]) -> None:
     """The documents that are there, then what happened since the last run."""
     database.rows.insert_many([{"_id": number} for number in range(5)])
-    options = MongoChanges.Options(url=url_of(mongodb, database), collection="rows", idle=0.1)
+    options = MongoChanges.Options(url=url_of(mongodb, database), collection="rows", idle_timeout=0.1)
     found = await check_collector(MongoChanges, options, request=full(mode="incremental"), sizes=(2,))
     assert found == [{"_id": number, "_change": "read"} for number in range(5)]
 

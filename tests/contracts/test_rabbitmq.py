@@ -11,7 +11,7 @@ async def test_source(rabbitmq: str) -> None:
     queue = Queue(rabbitmq)
     rows = [{"id": number, "text": f"ü {number}"} for number in range(60)]
     await queue.put(rows)
-    options = RabbitSource.Options(url=rabbitmq, queue=queue.name, idle=0.3)
+    options = RabbitSource.Options(url=rabbitmq, queue=queue.name, idle_timeout=0.3)
     request = full(mode="incremental")
     await check_collector(RabbitSource, options, request=request, expected=rows, sizes=(7,))
 

@@ -43,7 +43,7 @@ async def test_stream(redis: str, client: Any) -> None:
     expected: list[Record] = [
         {"_id": client.xadd("contract", {"id": number}), "id": str(number)} for number in range(60)
     ]
-    options = RedisStream.Options(url=redis, key="contract", idle=0.1)
+    options = RedisStream.Options(url=redis, key="contract", idle_timeout=0.1)
     await check_collector(
         RedisStream, options, request=full(mode="incremental"), expected=expected, sizes=(20,)
     )
@@ -57,7 +57,7 @@ async def test_list(redis: str, client: Any, side: Literal["left", "right"]) -> 
     rows = [{"id": number} for number in range(60)]
     name = f"list-{side}"
     client.rpush(name, *map(json.dumps, rows if side == "left" else reversed(rows)))
-    options = RedisList.Options(url=redis, key=name, side=side, idle=0.1)
+    options = RedisList.Options(url=redis, key=name, side=side, idle_timeout=0.1)
     found = await check_collector(
         RedisList, options, request=full(mode="incremental"), expected=rows, sizes=(7,)
     )

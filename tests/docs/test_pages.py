@@ -198,11 +198,13 @@ def test_a_task_accepts_the_examples_of_its_keys(monkeypatch: pytest.MonkeyPatch
 def _single_options(shape: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
     """The JSON pointer of each option, and a table with only its example."""
     for path, _, options in tables(shape, ""):
-        head = f"[[{path}]]" if path.endswith("answers") else f"[{path}]" if path else ""
+        head = f"[[{path}]]" if path.endswith("response_actions") else f"[{path}]" if path else ""
         for option in options:
             if option.example:
                 pointer = "/".join(
-                    filter(None, [*path.replace("answers", "answers.0").split("."), option.key])
+                    filter(
+                        None, [*path.replace("response_actions", "response_actions.0").split("."), option.key]
+                    )
                 )
                 yield f"/{pointer}", tomllib.loads(f"{head}\n{option.example.strip('`')}")
 

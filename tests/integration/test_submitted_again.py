@@ -92,3 +92,28 @@ async def test_what_is_covered_of_one_field_is_not_of_another(tmp_path: Path) ->
         assert "replaces everything collected" in warning
         await finished(node, (await submit(node, other)).id)
         assert [row["id"] for row in jsonl_stored(mesh.root / "out")] == [20]
+
+
+async def test_respelling_an_option_changes_nothing(tmp_path: Path) -> None:
+    sink = {"plugin": "sql", "path": "out.db", "table": "t", "key": ["id"]}
+    old: dict[str, Any] = {
+        "name": "spelled",
+        "mode": "incremental",
+        "incremental": {"field": "id"},
+        "source": {"plugin": "jsonl", "path": "rows.jsonl"},
+        "sink": {**sink, "gone": "mark"},
+    }
+    new = {**old, "sink": {**sink, "on_delete": "soft_delete"}}
+    async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].client() as client:
+        (mesh.root / "rows.jsonl").write_text('{"id": 1}\n{"id": 2}\n')
+        first = await client.submit_task(old)
+        assert "old spelling of on_delete" in first.warnings[0]
+        await finished(mesh.nodes[0], first.id)
+        (plan,) = await client.plan_task(old)
+        assert (plan.changes, plan.warnings) == ({}, first.warnings)
+        assert (await client.replace_task("spelled", old)).warnings == first.warnings
+        for task in (await client.replace_task("spelled", new), await client.submit_task(new)):
+            assert (task.id, task.spec, task.warnings) == (first.id, first.spec, [])
+        last = await finished(mesh.nodes[0], first.id)
+        assert last.run is not None
+        assert last.run.records.written <= 1, "it continues at its cursor"

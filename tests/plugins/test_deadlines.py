@@ -107,12 +107,16 @@ async def prepare(plugin: str, server: str, host: str, seconds: float) -> dict[s
             with MongoClient[dict[str, Any]](server) as client:
                 client[name].rows.insert_many([dict(record) for record in RECORDS])
             url = f"mongodb://{host}/{name}?directConnection=true"
-            idle = {"idle": 0.01} if plugin.endswith("changes") else {}
+            idle = {"idle_timeout": 0.01} if plugin.endswith("changes") else {}
             return {"url": url, "collection": "rows", "timeout": seconds + bool(idle), **idle}
         case "rabbitmq":
             queue = Queue(server)
             await queue.put(RECORDS)
-            own = {"queue": queue.name, "idle": 0.01} if "source" in plugin else {"routing_key": queue.name}
+            own = (
+                {"queue": queue.name, "idle_timeout": 0.01}
+                if "source" in plugin
+                else {"routing_key": queue.name}
+            )
             return {"url": f"amqp://guest@{host}", **own}
         case "redis" | "redis-list" | "redis-stream":
             with Redis.from_url(server) as redis:
@@ -120,8 +124,8 @@ async def prepare(plugin: str, server: str, host: str, seconds: float) -> dict[s
                 redis.xadd(f"{name}-stream", {"id": 1})
             options: dict[str, dict[str, Any]] = {
                 "source redis": {"keys": f"{name}-*"},
-                "source redis-list": {"key": f"{name}-list", "idle": 0.01},
-                "source redis-stream": {"key": f"{name}-stream", "idle": 0.01},
+                "source redis-list": {"key": f"{name}-list", "idle_timeout": 0.01},
+                "source redis-stream": {"key": f"{name}-stream", "idle_timeout": 0.01},
                 "sink redis": {"list": name},
             }
             return {"url": f"redis://{host}", **options[plugin]}
@@ -216,6 +220,10 @@ async def test_an_idle_consumer_notices_missing_heartbeats(rabbitmq: str, tmp_pa
     port = URL(rabbitmq).port
     assert port is not None
     async with Relay(port, limit=12).listen() as host, asyncio.timeout(FOR_EVER):
-        options = {"url": f"amqp://guest@{host}?heartbeat=1", "queue": Queue(rabbitmq).name, "idle": "never"}
+        options = {
+            "url": f"amqp://guest@{host}?heartbeat=1",
+            "queue": Queue(rabbitmq).name,
+            "idle_timeout": "never",
+        }
         with pytest.raises(Retryable, match="check url and the network"):
             await run_plugin("source rabbitmq", options, tmp_path)

@@ -31,7 +31,7 @@ async def test_the_fields_of_files_and_their_types(tmp_path: Path) -> None:
                 "zip": "text",
                 "price": "number as 1.234,5",
                 "sold": "date as %d.%m.%Y",
-                "at": "instant",
+                "at": "timestamp",
                 "name": "text",
                 "void": "text",
             },

@@ -379,7 +379,7 @@ async def test_a_single_server_without_transactions(tmp_path: Path) -> None:
 async def changes(url: str, since: Since | None = None, **options: Any) -> list[Batch]:
     source = MongoChanges()
     await source.initialize(
-        plugin_context(MongoChanges.Options(url=url, collection="rows", idle=1e-9, **options))
+        plugin_context(MongoChanges.Options(url=url, collection="rows", idle_timeout=1e-9, **options))
     )
     context = CollectContext(request=full(mode="incremental", since=since), shard=ShardPlan(key="0"))
     try:
@@ -392,7 +392,7 @@ async def test_changes_that_the_server_has_forgotten(tmp_path: Path) -> None:
     with run_mongodb(tmp_path, "--oplogSize=1", "--syncdelay=1") as url:
         with MongoClient[dict[str, Any]](url, directConnection=True) as client:
             client.shop.rows.insert_one({"_id": 0})
-            *_, last = await changes(f"{url}/shop", existing=False)
+            *_, last = await changes(f"{url}/shop", initial_snapshot=False)
             oplog = client.local["oplog.rs"]
             newest = next(oplog.find().sort("$natural", -1))["ts"]
             for _ in range(600):  # the server trims its oplog in the background, after a checkpoint

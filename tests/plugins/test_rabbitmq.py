@@ -28,7 +28,7 @@ CONTEXT = CollectContext(request=full(mode="incremental"), shard=ShardPlan(key="
 
 async def taken(queue: Queue, **options: Any) -> list[Batch]:
     source = RabbitSource()
-    given = {"url": queue.url, "queue": queue.name, "idle": 0.3, **options}
+    given = {"url": queue.url, "queue": queue.name, "idle_timeout": 0.3, **options}
     await source.initialize(plugin_context(RabbitSource.Options(**given)))
     try:
         return [batch async for batch in source.collect(CONTEXT)]
@@ -67,7 +67,7 @@ async def test_fields_from_properties_and_messages_that_are_no_records(rabbitmq:
     at = dt.datetime(2024, 1, 31, 10, tzinfo=dt.UTC)
     await queue.put([{"a": 1}, b"{", [1], b"\xff"], message_id="m", timestamp=at, headers={"x": at})
     properties = {"id": "message_id", "key": "routing_key", "at": "timestamp", "h": "headers"}
-    batches = await taken(queue, idle=1e-9, properties=properties)
+    batches = await taken(queue, idle_timeout=1e-9, properties=properties)
     found = {"id": "m", "key": queue.name, "at": "2024-01-31T10:00:00Z", "h": {"x": "2024-01-31T10:00:00Z"}}
     assert [record for batch in batches for record in batch.records] == [{"a": 1, **found}]
     assert [one.raw for batch in batches for one in batch.rejected] == ["{", "[1]", "\ufffd"]
@@ -78,7 +78,7 @@ async def test_fields_from_properties_and_messages_that_are_no_records(rabbitmq:
 async def test_a_limit_ends_the_run_and_the_rest_stays(rabbitmq: str) -> None:
     queue = Queue(rabbitmq)
     await queue.put([{"id": number} for number in range(20)])
-    batches = await taken(queue, limit=5, idle="never")
+    batches = await taken(queue, limit=5, idle_timeout="never")
     assert [record["id"] for batch in batches for record in batch.records] == [0, 1, 2, 3, 4]
     assert len(queue.messages()) == 20
 
@@ -88,7 +88,7 @@ async def test_a_deleted_queue_ends_the_run_with_an_error(rabbitmq: str) -> None
     await queue.put([{"id": 1}])
     source = RabbitSource()
     await source.initialize(
-        plugin_context(RabbitSource.Options(url=rabbitmq, queue=queue.name, idle="never"))
+        plugin_context(RabbitSource.Options(url=rabbitmq, queue=queue.name, idle_timeout="never"))
     )
     batches = source.collect(CONTEXT)
     await anext(batches)

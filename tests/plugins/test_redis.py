@@ -45,7 +45,7 @@ async def collected(
     kind: type[RedisBaseSource], url: str, since: Since | None = None, **options: Any
 ) -> list[Batch]:
     source: Any = kind()
-    idle = {} if kind is RedisSource else {"idle": 0.1}
+    idle = {} if kind is RedisSource else {"idle_timeout": 0.1}
     given = source.Options(**{"url": f"{url}/5", **idle, **options})
     await source.initialize(plugin_context(given))
     context = CollectContext(request=full(since=since), shard=ShardPlan(key="0"))
@@ -124,7 +124,7 @@ async def test_entries_that_were_removed_unread_are_counted(redis: str, client: 
         (3, "removed from the stream before it was read")
     ]
     assert [record["_id"] for record in batch.records] == ids[6:]
-    (only,) = await collected(RedisStream, redis, key="orders", existing=False)
+    (only,) = await collected(RedisStream, redis, key="orders", initial_snapshot=False)
     assert (only.records, only.end) == ([], [ids[-1], 10])
 
 
@@ -200,6 +200,6 @@ async def test_an_idle_source_ends_if_it_is_cancelled_while_it_sends(
     monkeypatch.setattr(Connection, "_send_packed_command", send_and_cancel)
     if kind is RedisStream:
         client.xgroup_create("orders", "group", mkstream=True)
-    reading = asyncio.create_task(collected(kind, redis, key="orders", idle=10))
+    reading = asyncio.create_task(collected(kind, redis, key="orders", idle_timeout=10))
     with pytest.raises(asyncio.CancelledError):
         await reading

@@ -61,7 +61,7 @@ async def test_queue(tmp_path: Path, rabbitmq: str, postgres: Base) -> None:
     """The server gives the messages of a dead node again. The key of the sink tells them from new ones."""
     queue = Queue(rabbitmq)
     await queue.put({"id": number} for number in range(MESSAGES))
-    source = {"plugin": "rabbitmq", "url": rabbitmq, "queue": queue.name, "idle": 3}
+    source = {"plugin": "rabbitmq", "url": rabbitmq, "queue": queue.name, "idle_timeout": 3}
     sink = {"plugin": "sql", "url": postgres.url, "table": "messages", "key": ["id"]}
     async with _meshed(tmp_path) as mesh:
         await _survived(mesh, {"mode": "incremental", "source": source, "sink": sink}, MESSAGES // 4)
@@ -120,8 +120,8 @@ async def test_changes(tmp_path: Path, mysql: Base, postgres: Base) -> None:
     mysql.run("INSERT INTO t SELECT seq, 0 FROM seq_1_to_50000")
     spec = {
         "mode": "incremental",
-        "source": {"plugin": "mysql-changes", "url": mysql.url, "table": "t", "idle": 3},
-        "sink": {"plugin": "sql", "url": postgres.url, "table": "t", "key": ["id"], "gone": "delete"},
+        "source": {"plugin": "mysql-changes", "url": mysql.url, "table": "t", "idle_timeout": 3},
+        "sink": {"plugin": "sql", "url": postgres.url, "table": "t", "key": ["id"], "on_delete": "delete"},
     }
     async with _meshed(tmp_path, "a") as mesh:
         (node,) = mesh.nodes

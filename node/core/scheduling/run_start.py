@@ -45,6 +45,7 @@ def _least(work: LiveTask) -> int:
     spec = work.effective.spec
     if spec.expect.records is not None:
         return spec.expect.records
+    # A stored spec has the option `on_delete` in its old spelling.
     only_adds = all(sink.get("mode") in ADDING and sink.get("gone", "keep") == "keep" for sink in spec.sink)
     if spec.mode != "full" or only_adds:
         return 0

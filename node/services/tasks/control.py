@@ -5,7 +5,6 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Plugin
 from collect_node.schema.spec import PluginTable, TaskSpec
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem
 from node.clock import wall_ms
@@ -18,6 +17,7 @@ from node.services.tasks.read import TaskReads, plain
 from node.services.tasks.write import TaskWrites, run_name
 from node.spec import credentials
 from node.spec.effective import decode_spec
+from plugins.option_renames import to_current_spelling
 from plugins.registry import Registry
 from sharding.ids import parse
 from state import merge
@@ -208,8 +208,11 @@ def identity(spec: TaskSpec, registry: Registry) -> Any:
 
 def _weighty(kind: str, table: PluginTable, registry: Registry) -> PluginTable:
     """The options of a plugin, without those that do not affect the result."""
-    operational = (registry.find(kind, table["plugin"]) or Plugin).operational_options
-    return {name: value for name, value in table.items() if name not in operational}
+    plugin = registry.find(kind, table["plugin"])
+    if plugin is None:
+        return table
+    options, _ = to_current_spelling(plugin.Options, table)
+    return {name: value for name, value in options.items() if name not in plugin.operational_options}
 
 
 def _chosen(letters: list[DeadLetterItem], details: dict[str, Any]) -> list[dict[str, Any]]:

@@ -42,7 +42,7 @@ class SubmitPlans:
             name=checked.name,
             tenant=checked.tenant,
             sinks=destinations(spec, folders),
-            warnings=self._tasks.roots.warnings(spec),
+            warnings=[*self._tasks.roots.warnings(spec), *checked.hints],
         )
         known = await self._known(checked)
         collected = None if known is None or force else await self._tasks.coverage(known.id, tenant=None)

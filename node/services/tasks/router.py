@@ -301,7 +301,7 @@ class TaskRouter:
         self, key: str, answer: Any, specs: Sequence[Checked], ids: list[str] | None = None
     ) -> Submitted:
         told = zip(answer["tasks"], specs, strict=False)
-        tasks = [self._task(task, checked.spec) for task, checked in told if task]
+        tasks = [self._task(task, checked) for task, checked in told if task]
         return Submitted(
             key=key,
             ids=ids or [tasks[0].id],
@@ -337,9 +337,12 @@ class TaskRouter:
                 await check(specs[0].tenant, datas)
         return datas
 
-    def _task(self, answer: Any, spec: TaskSpec | None = None) -> Task:
+    def _task(self, answer: Any, checked: Checked | None = None) -> Task:
         task = msgspec.convert(answer, Task)
-        task.warnings += self.roots.warnings(spec or msgspec.convert(task.spec, TaskSpec))
+        task.warnings += self.roots.warnings(
+            checked.spec if checked else msgspec.convert(task.spec, TaskSpec)
+        )
+        task.warnings += checked.hints if checked else ()
         return task
 
     async def control(

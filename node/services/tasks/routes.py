@@ -312,7 +312,7 @@ async def replace(request: web.Request) -> web.Response:
     with refused_if_invalid():
         spec = part(request, TaskRouter).checker(own_tenant(request)).check_object(value)
     await part(request, TaskRouter).ask_services([spec])
-    return await _control(request, "replace", {"spec": spec.data})
+    return await _control(request, "replace", {"spec": spec.data}, spec.hints)
 
 
 async def delete(request: web.Request) -> web.Response:
@@ -353,7 +353,9 @@ async def mark_normal(request: web.Request) -> web.Response:
     return await _control(request, "unusual" if body.undo else "normal", {"run": body.run})
 
 
-async def _control(request: web.Request, action: str, arguments: dict[str, Any]) -> web.Response:
+async def _control(
+    request: web.Request, action: str, arguments: dict[str, Any], hints: tuple[str, ...] = ()
+) -> web.Response:
     check_parameters(request, "tenant")
     key = idempotency_key(request)
     before = None
@@ -363,6 +365,7 @@ async def _control(request: web.Request, action: str, arguments: dict[str, Any])
         ref_of(request), action, arguments, tenant=tenant_of(request), if_match=if_match(request), key=key
     )
     record_change(request, _audited(before), None if action == "delete" else _audited(task))
+    task.warnings += hints
     return task_answer(task, headers={"Idempotency-Key": key})
 
 

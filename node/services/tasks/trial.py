@@ -51,6 +51,8 @@ class Trials:
         found = msgspec.convert(answer, Sample)
         folders = self._tasks.checker().plugins_for(first.spec).context.folders
         found.sinks = [line for checked in specs for line in destinations(checked.spec, folders)]
+        hints = dict.fromkeys(hint for checked in specs for hint in checked.hints)
+        found.note = "\n".join(filter(None, [found.note, *hints]))
         return found
 
     def _node_for(self, checked: Checked) -> NodeId:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, Literal
 
 from collect_node.plugin import Permanent
-from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, report_ignored
+from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, formerly, report_ignored
 from plugins.files.reading.casts import DOMAINS, Type
 from plugins.files.reading.source import FileOptions
 from plugins.files.stores.charset import is_text
@@ -51,7 +51,7 @@ class CsvOptions(FileOptions, kw_only=True):
     types: Annotated[
         dict[str, Type],
         about(
-            "The types of columns: `integer`, `number`, `boolean`, `date`, `instant` (a time) or `json`. All others "
+            "The types of columns: `integer`, `number`, `boolean`, `date`, `timestamp` or `json`. All others "
             "are `text`. In a column with a type, an empty field is null.",
             {"price": "number", "sold": "date"},
         ),
@@ -64,7 +64,9 @@ class CsvOptions(FileOptions, kw_only=True):
         bool, about('Whether a text in quotes may mean null. If not, `""` is an empty text.', False)
     ] = True
     trim: Annotated[bool, about("Remove spaces around the values.", True)] = False
-    fill: Annotated[bool, about("Fields that are missing at the end of a record are null.", True)] = False
+    null_padding: Annotated[
+        bool, about("Fields that are missing at the end of a record are null.", True), formerly("fill")
+    ] = False
     comment: Annotated[str, about("Lines that begin with this text are skipped.", "#")] = ""
     skip_lines: Annotated[int, about("Lines above the header, such as a title.", 3, ge=0)] = 0
     skip_below_header: Annotated[int, about("Lines below the header, such as units.", 1, ge=0, le=100)] = 0

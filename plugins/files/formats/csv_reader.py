@@ -322,7 +322,7 @@ class CsvReader(Reader):
             return row
         if len(row) > width and not any(row[width:]):
             return row[:width]  # a delimiter at the end of each line
-        if len(row) < width and self._options.fill:
+        if len(row) < width and self._options.null_padding:
             return row + [None] * (width - len(row))
         if self._reports:
             raw: Record = dict(zip(self.columns, row, strict=False))

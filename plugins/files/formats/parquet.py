@@ -222,7 +222,7 @@ class ParquetSinkOptions(FileSinkOptions, kw_only=True):
     types: Annotated[
         dict[str, Type],
         about(
-            "The types of columns: `text`, `integer`, `number`, `boolean`, `date`, `instant` (a time) or `json`. By "
+            "The types of columns: `text`, `integer`, `number`, `boolean`, `date`, `timestamp` or `json`. By "
             "default those of the first batch of a shard.",
             {"price": "number", "sold": "date"},
         ),
@@ -241,7 +241,7 @@ _NAMED = {
     "number": "double",
     "boolean": "bool",
     "date": "date32",
-    "instant": "timestamp",
+    "timestamp": "timestamp",
 }
 _HOLDS: dict[str, set[type]] = {
     "string": {str},

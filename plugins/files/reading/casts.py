@@ -5,18 +5,22 @@ import functools
 import re
 from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
-from typing import Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 from collect_node.plugin import ordering
 from collect_node.plugin.exact_json import EXACT, from_json
+from collect_node.plugin.options import formerly
 from plugins import formats
 
-Type = Literal["text", "integer", "number", "boolean", "date", "instant", "json"]
+Type = Annotated[
+    Literal["text", "integer", "number", "boolean", "date", "timestamp", "json"],
+    formerly(timestamp="instant"),
+]
 DOMAINS: dict[str, int] = {
     "integer": ordering.NUMBER,
     "number": ordering.NUMBER,
     "date": ordering.INSTANT,
-    "instant": ordering.INSTANT,
+    "timestamp": ordering.INSTANT,
 }
 """The types whose values may be written in several layouts, and the domain of their values."""
 
@@ -58,7 +62,7 @@ _NAMES = {
     "number": "a number",
     "boolean": "true or false",
     "date": "a date",
-    "instant": "a time",
+    "timestamp": "a time",
     "json": "JSON",
 }
 
@@ -74,7 +78,7 @@ def cast(kind: Type, layout: formats.Layout) -> Cast:
             return Cast(kind, functools.partial(_number, layout, whole=False), many)
         case "boolean":
             return Cast(kind, _boolean)
-        case "date" | "instant":
+        case "date" | "timestamp":
             return Cast(
                 kind,
                 functools.lru_cache(maxsize=1 << 16)(functools.partial(_instant, layout, kind == "date")),
@@ -100,7 +104,7 @@ def kind_of(values: Iterable[Any]) -> str:
 
 
 def _guessed(texts: Sequence[str]) -> str:
-    times: Type = "instant" if any(":" in text for text in texts) else "date"
+    times: Type = "timestamp" if any(":" in text for text in texts) else "date"
     for kind in ("integer", "number", times):
         with contextlib.suppress(formats.Ambiguous):
             layout = formats.recognise(texts, DOMAINS[kind]) or formats.STANDARD

@@ -343,7 +343,7 @@ async def redis(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
 
         await write_hashes()
         await write_stream("rows")
-        idle = {"url": server, "idle": 0.01}
+        idle = {"url": server, "idle_timeout": 0.01}
         yield Cases(
             [
                 Case("redis", {"plugin": "redis", "url": server, "keys": "plain:*"}, read_hashes),
@@ -396,7 +396,7 @@ async def rabbitmq(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
             await done.wait()
             await own.close()
 
-        source = {"plugin": "rabbitmq", "url": server, "queue": "rows", "idle": 0.5}
+        source = {"plugin": "rabbitmq", "url": server, "queue": "rows", "idle_timeout": 0.5}
         yield Cases(
             [Case("rabbitmq", source, read, fill)],
             [Case("rabbitmq", {"plugin": "rabbitmq", "url": server, "routing_key": "out"}, write)],

@@ -82,12 +82,12 @@ CASES: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
         source(HTTP, params={"a": "{cursor:*}"}),
         source(HTTP, params={"a": "{cursor:*}"}, next="a"),
     ),
-    ("/source/more", source(HTTP, more="a", next=""), source(HTTP, more="a")),
-    ("/source/add", source(HTTP, add={"a": "{page}"}), source(HTTP, add={"a": "{now}"})),
+    ("/source/has_more", source(HTTP, has_more="a", next=""), source(HTTP, has_more="a")),
+    ("/source/add_fields", source(HTTP, add_fields={"a": "{page}"}), source(HTTP, add_fields={"a": "{now}"})),
     (
-        "/source/add",
-        source(HTTP, add={"a": "{parent.id}"}),
-        source(HTTP, add={"a": "{parent.id}"}, parent={"url": HTTP["url"]}),
+        "/source/add_fields",
+        source(HTTP, add_fields={"a": "{parent.id}"}),
+        source(HTTP, add_fields={"a": "{parent.id}"}, parent={"url": HTTP["url"]}),
     ),
     (
         "/source/body",
@@ -102,9 +102,9 @@ CASES: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
         source(HTTP, auth={"type": "basic", "user": "a"}),
     ),
     (
-        "/source/answers/0/after",
-        source(HTTP, answers=[{"status": 404, "means": "nothing", "after": 1}]),
-        source(HTTP, answers=[{"status": 404, "means": "wait", "after": 1}]),
+        "/source/response_actions/0/retry_after",
+        source(HTTP, response_actions=[{"status": 404, "action": "ignore", "retry_after": 1}]),
+        source(HTTP, response_actions=[{"status": 404, "action": "wait", "retry_after": 1}]),
     ),
     (
         "/source/exclude",
@@ -116,14 +116,14 @@ CASES: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
         source(SQLITE, tls="on"),
         source(SQLITE, tls="on", path="", url="postgresql://u@example.org/d"),
     ),
-    ("/sink/gone", sink(SQLITE, gone="delete"), sink(SQLITE, gone="delete", key=["id"])),
+    ("/sink/on_delete", sink(SQLITE, on_delete="delete"), sink(SQLITE, on_delete="delete", key=["id"])),
     ("/sink/partition", sink(CSV, path="o.csv", partition=["a"]), sink(CSV, path="o", partition=["a"])),
     ("/sink/s3", sink(CSV, path="o", s3={}), sink(CSV, path="s3://b/o", s3={})),
     ("/sink/max_length", sink(REDIS, list="a", max_length=1), sink(REDIS, stream="a", max_length=1)),
     (
         "/sink/url",
-        sink(HTTP, url="https://example.org/{record.id}", batch=1),
-        sink(HTTP, body="{record.id}", batch=1),
+        sink(HTTP, url="https://example.org/{record.id}", batch_size=1),
+        sink(HTTP, body="{record.id}", batch_size=1),
     ),
     (
         "/transform/0/null",

@@ -79,7 +79,7 @@ async def test_null_may_depend_on_quotes(tmp_path: Path, quoted: bool, expected:
 async def test_short_rows_are_filled_if_the_task_says_so(tmp_path: Path) -> None:
     data = b"id,town,note\n1,Ulm\n2\n"
     assert await gather(tmp_path, data) == ([], [{"id": "1", "town": "Ulm"}, {"id": "2"}])
-    records, _ = await gather(tmp_path, data, fill=True)
+    records, _ = await gather(tmp_path, data, null_padding=True)
     assert records == [{"id": "1", "town": "Ulm", "note": None}, {"id": "2", "town": None, "note": None}]
 
 

@@ -69,7 +69,7 @@ async def test_a_copy_has_types(tmp_path: Path) -> None:
         {"id": 1, "price": 1, "day": "2024-01-31", "at": "2024-01-31 10:00+02:00", "more": [1], "void": None},
         {"id": 2, "price": 2.5, "day": None, "at": None, "more": {"a": 1}, "void": None},
     ]
-    types = {"day": "date", "at": "instant"}
+    types = {"day": "date", "at": "timestamp"}
     await collect(tmp_path, ParquetSink, rows * 2, path="out/x.parquet", types=types)
     found = {field.name: str(field.type) for field in pq.read_schema(tmp_path / "out/x.parquet")}
     assert list(found) == ["id", "price", "day", "at", "more", "void"]

@@ -89,7 +89,7 @@ async def test_cursors_without_end_fail_until_the_task_says_where_they_end(api: 
     options: dict[str, Any] = {"records": "items", "params": {"cursor": "{cursor}"}, "next": "next"}
     with pytest.raises(Permanent, match="1,000 empty pages") as failure:
         await api.batches(**options)
-    assert len(await api.ids(**options, more=str(failure.value).split('"')[-2])) == 10
+    assert len(await api.ids(**options, has_more=str(failure.value).split('"')[-2])) == 10
 
 
 @pytest.mark.parametrize(
@@ -214,7 +214,7 @@ async def test_a_client_that_belongs_into_the_form_is_sent_there(api: Api) -> No
 
     api.handler = handle
     auth = {"type": "oauth2", "token_url": api.url("/token"), "client_id": "me", "client_secret": {"secret": "S"},
-            "refresh_token": {"secret": "S"}, "take": "data.token"}  # fmt: skip
+            "refresh_token": {"secret": "S"}, "token_path": "data.token"}  # fmt: skip
     (batch,) = await api.batches(auth=auth, secrets={"S": "canary"}, params={"key": "{token}"})
     assert batch.records == [{"token": "canary"}]
     assert "Authorization" not in api.asked[-1].headers
@@ -246,7 +246,7 @@ async def test_an_error_does_not_show_the_token_that_a_login_gave(api: Api) -> N
 
     api.handler = handle
     with pytest.raises(Permanent, match=r"no rights for Bearer \*\*\*"):
-        await api.batches(auth={"type": "login", "url": api.url("/login"), "take": "token"})
+        await api.batches(auth={"type": "login", "url": api.url("/login"), "token_path": "token"})
 
 
 # ---- what answers mean
@@ -298,25 +298,25 @@ async def test_an_error_with_a_good_status_is_no_empty_list(api: Api, body: dict
 
 async def test_rules_say_what_an_answer_means(api: Api) -> None:
     rules = [
-        {"status": 404, "when": "code == 'none'", "means": "nothing"},
-        {"when": "state == 'busy'", "means": "wait", "after": "seconds"},
-        {"when": "header:X-Odd", "means": "again"},
-        {"status": 418, "means": "records"},
+        {"status": 404, "when": "code == 'none'", "action": "ignore"},
+        {"when": "state == 'busy'", "action": "wait", "retry_after": "seconds"},
+        {"when": "header:X-Odd", "action": "retry"},
+        {"status": 418, "action": "accept"},
     ]
     api.handler = always(lambda: web.json_response({"code": "none"}, status=404))
-    assert await api.ids(answers=rules) == []
+    assert await api.ids(response_actions=rules) == []
     api.handler = always(lambda: web.json_response({"code": "else"}, status=404))
     with pytest.raises(Permanent, match="404"):
-        await api.batches(answers=rules)
+        await api.batches(response_actions=rules)
     api.handler = always(lambda: web.json_response({"state": "busy", "seconds": 3}))
     with pytest.raises(Retryable) as caught:
-        await api.batches(answers=rules)
+        await api.batches(response_actions=rules)
     assert caught.value.after == 3
     api.handler = always(lambda: web.json_response([], headers={"X-Odd": "yes"}))
     with pytest.raises(Retryable):
-        await api.batches(answers=rules)
+        await api.batches(response_actions=rules)
     api.handler = always(lambda: web.json_response(ITEMS, status=418))
-    assert len(await api.ids(answers=rules)) == 10
+    assert len(await api.ids(response_actions=rules)) == 10
 
 
 # ---- shapes of records
@@ -369,7 +369,7 @@ async def test_a_request_for_each_record_of_another(api: Api) -> None:
         "url": api.url("/rooms/{parent.id}/visitors"),
         "params": {"page": "{page}"},
         "parent": {"url": api.url("/rooms"), "params": {"page": "{page}"}},
-        "add": {"room": "{parent.id}", "read": "{now:%Y}"},
+        "add_fields": {"room": "{parent.id}", "read": "{now:%Y}"},
     }
     batches = await api.batches(**options)
     records = [record for batch in batches for record in batch.records]
@@ -468,7 +468,7 @@ async def test_a_report_is_ordered_once_waited_for_and_fetched(api: Api) -> None
                 {"url": api.url("/reports"), "method": "POST", "body": {"type": "sales"}},
                 {
                     "url": api.url("/reports/{parent.id}"),
-                    "answers": [{"when": "status != 'DONE'", "means": "wait", "after": 5}],
+                    "response_actions": [{"when": "status != 'DONE'", "action": "wait", "retry_after": 5}],
                 },
             ],
             "auth": {"type": "bearer", "token": {"secret": "T"}},

@@ -65,7 +65,7 @@ async def test_a_first_cursor_in_a_body_stays_a_number(api: Api) -> None:
     [
         ({"items": ITEMS[4:8], "has_more": True}, {}),
         ({"items": ITEMS[4:8], "has_more": True, "next": 4}, {}),
-        ({"items": ITEMS[4:8], "go": True}, {"more": "go"}),
+        ({"items": ITEMS[4:8], "go": True}, {"has_more": "go"}),
         ({"code": 401, "message": "Session expired"}, {}),
     ],
 )
@@ -103,4 +103,4 @@ async def test_a_server_that_stops_before_its_total_fails(
     total = 10
     with pytest.raises(Permanent, match="total = 10"):
         await api.ids(records="items", params={"at": place})
-    assert await api.ids(records="items", params={"at": place}, more="length(items) > `0`") == IDS[:6]
+    assert await api.ids(records="items", params={"at": place}, has_more="length(items) > `0`") == IDS[:6]

@@ -301,7 +301,7 @@ async def test_a_missing_page_says_how_to_take_it_as_the_end(api: Api) -> None:
         return web.json_response(ITEMS) if request.query["page"] == "1" else web.Response(status=404)
 
     api.handler = pages
-    with pytest.raises(Permanent, match=r'answers = .*status = 404, means = "nothing"') as caught:
+    with pytest.raises(Permanent, match=r'response_actions = .*status = 404, action = "ignore"') as caught:
         await api.batches(params={"page": "{page}"})
     assert caught.value.code == "http-404"
 
@@ -335,8 +335,11 @@ async def test_a_byte_order_mark_is_skipped(api: Api) -> None:
         ({"url": "http://x/", "params": {"page": {"a": 1}}}, "/params"),
         ({"url": "http://x/{parent.id}"}, "/parent"),
         ({"url": "http://x/", "records": "a b"}, "/records"),
-        ({"url": "http://x/", "answers": [{"means": "nothing"}]}, "/answers/0/status"),
-        ({"url": "http://x/", "answers": [{"when": "a ==", "means": "nothing"}]}, "/answers/0/when"),
+        ({"url": "http://x/", "response_actions": [{"action": "ignore"}]}, "/response_actions/0/status"),
+        (
+            {"url": "http://x/", "response_actions": [{"when": "a ==", "action": "ignore"}]},
+            "/response_actions/0/when",
+        ),
         ({"url": "http://x/", "parent": {"url": "ftp://x/"}}, "/parent/url"),
         ({"url": "http://x/", "auth": {"type": "oauth2", "token_url": "http://x/"}}, "/auth/client_secret"),
         ({"url": "http://x/", "auth": {"type": "bearer"}}, "/auth/token"),

@@ -52,7 +52,7 @@ WAYS: dict[str, tuple[Handler, dict[str, Any]]] = {
         {
             "records": "data.items",
             "params": {"page": "{page}", "per_page": 3},
-            "more": "length(data.items) == `3`",
+            "has_more": "length(data.items) == `3`",
         },
     ),
     "page, until one is missing": (
@@ -60,7 +60,7 @@ WAYS: dict[str, tuple[Handler, dict[str, Any]]] = {
         {
             "records": "data.items",
             "params": {"page": "{page}"},
-            "answers": [{"status": 404, "means": "nothing"}],
+            "response_actions": [{"status": 404, "action": "ignore"}],
         },
     ),
     "offset": (by_offset, {"params": {"skip": "{offset}"}}),

@@ -65,7 +65,7 @@ async def test_the_contract(receiver: Receiver, mode: str) -> None:
     def target(name: str) -> Target:
         receiver.bodies.clear()
         return Target(
-            options=WebhookOptions(url=receiver.api.url(f"/{name}"), batch=4),
+            options=WebhookOptions(url=receiver.api.url(f"/{name}"), batch_size=4),
             stored=lambda: [record for body in receiver.bodies.values() for record in body],
             mode=mode,
         )
@@ -75,7 +75,7 @@ async def test_the_contract(receiver: Receiver, mode: str) -> None:
 
 
 async def test_batches_are_signed_and_keep_their_key(receiver: Receiver) -> None:
-    sink = await receiver.sink(batch=3, secret={"secret": "S"}, headers={"X-Team": "data"})
+    sink = await receiver.sink(batch_size=3, secret={"secret": "S"}, headers={"X-Team": "data"})
     batch = Batch("", ROWS, None, 5)
     await sink.write(batch)
     assert list(receiver.bodies.values()) == [ROWS[:3], ROWS[3:]]
@@ -83,7 +83,7 @@ async def test_batches_are_signed_and_keep_their_key(receiver: Receiver) -> None
     signed = f"{first.headers['webhook-id']}.{first.headers['webhook-timestamp']}.{body}".encode()
     expected = base64.b64encode(hmac.digest(b"canary", signed, "sha256")).decode()
     assert (first.headers["webhook-signature"], first.headers["X-Team"]) == (f"v1,{expected}", "data")
-    again = await receiver.sink(batch=3)
+    again = await receiver.sink(batch_size=3)
     await again.write(batch)
     assert (len(receiver.bodies), len(receiver.requests)) == (2, 4)
     await again.write(Batch("", ROWS, 5, 10))
@@ -91,14 +91,14 @@ async def test_batches_are_signed_and_keep_their_key(receiver: Receiver) -> None
 
 
 async def test_a_body_of_the_receivers_own_form(receiver: Receiver) -> None:
-    sink = await receiver.sink(batch=1, body={"text": "New: {record.name}", "order": "{record}"})
+    sink = await receiver.sink(batch_size=1, body={"text": "New: {record.name}", "order": "{record}"})
     await sink.write(Batch("", ROWS[:2], None, 2))
     assert list(receiver.bodies.values()) == [{"text": f"New: n{n}", "order": ROWS[n]} for n in range(2)]
 
 
 async def test_a_refused_record_is_set_aside_and_the_others_are_sent_once(receiver: Receiver) -> None:
     receiver.status = lambda body: 422 if body[0]["id"] == 2 else 200
-    sink = await receiver.sink(batch=1)
+    sink = await receiver.sink(batch_size=1)
     with pytest.raises(RecordError, match=r"422 .*said the receiver") as caught:
         await sink.write(Batch("", ROWS, None, 5))
     assert caught.value.record == ROWS[2]
@@ -123,9 +123,9 @@ async def test_a_shard_continues_where_it_has_reported(receiver: Receiver) -> No
     ("options", "pointer"),
     [
         ({"url": "x"}, "/url"),
-        ({"batch": 0}, "/batch"),
+        ({"batch_size": 0}, "/batch_size"),
         ({"body": "{recrods}"}, "/body"),
-        ({"body": "{record.id}"}, "/batch"),
+        ({"body": "{record.id}"}, "/batch_size"),
     ],
 )
 def test_options_are_checked_with_a_pointer(options: dict[str, Any], pointer: str) -> None:

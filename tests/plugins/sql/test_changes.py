@@ -17,7 +17,7 @@ __all__ = ["mysql"]
 async def changes(base: Base, since: Any = None, resume: Any = None, **options: Any) -> list[Batch]:
     collector, request = MysqlChanges(), full(mode="incremental", since=Since("", since))
     await collector.initialize(
-        plugin_context(MysqlChanges.Options(url=base.url, table="t", idle=1e-9, **options))
+        plugin_context(MysqlChanges.Options(url=base.url, table="t", idle_timeout=1e-9, **options))
     )
     context = CollectContext(request=request, shard=ShardPlan(key="0"), resume=resume, batch_records=1000)
     try:
@@ -68,7 +68,7 @@ async def test_each_run_goes_on_where_the_last_one_ended(mysql: Base) -> None:
 
 async def test_a_shard_resumes_within_a_transaction(mysql: Base) -> None:
     mysql.run("CREATE TABLE t (id int PRIMARY KEY, v longtext)")
-    begin = (await changes(mysql, existing=False))[-1].end
+    begin = (await changes(mysql, initial_snapshot=False))[-1].end
     mysql.run("INSERT INTO t SELECT seq, repeat('x', 100) FROM seq_1_to_3500")
     batches = await changes(mysql, begin)
     assert [record["id"] for record in told(batches)] == [*range(1, 3501)]
@@ -83,7 +83,7 @@ async def test_a_run_reads_past_the_changes_of_other_tables(
 ) -> None:
     monkeypatch.setattr("plugins.sql.binlog.PAUSE", 0)
     mysql.run("CREATE TABLE t (id int PRIMARY KEY)")
-    begin = (await changes(mysql, existing=False))[-1].end
+    begin = (await changes(mysql, initial_snapshot=False))[-1].end
     mysql.run("CREATE TABLE other (id int)", "INSERT INTO t VALUES (1)", "FLUSH BINARY LOGS")
     assert told(await changes(mysql, begin)) == [{"id": 1, "_change": "insert"}]
 
@@ -94,7 +94,7 @@ async def test_keys_are_those_of_the_table(mysql: Base) -> None:
         "CREATE TABLE t (id binary(4), day date, at datetime(3), n bigint unsigned, v int, "
         "PRIMARY KEY (id, day, at, n))"
     )
-    begin = (await changes(mysql, existing=False))[-1].end
+    begin = (await changes(mysql, initial_snapshot=False))[-1].end
     mysql.run(
         "INSERT INTO t VALUES (x'01020000', '2024-01-05', '2024-03-31 02:30:00.120', 18446744073709551615, 1)"
     )
@@ -109,7 +109,7 @@ async def test_the_contract(mysql: Base) -> None:
     mysql.run("CREATE TABLE t (id int PRIMARY KEY)", "INSERT INTO t SELECT seq FROM seq_1_to_20")
     await check_collector(
         MysqlChanges,
-        MysqlChanges.Options(url=mysql.url, table="t", idle=0.1),
+        MysqlChanges.Options(url=mysql.url, table="t", idle_timeout=0.1),
         request=full(mode="incremental", since=Since("")),
         expected=[{"id": number, "_change": "read"} for number in range(1, 21)],
         sizes=(15,),

@@ -42,7 +42,9 @@ async def test_a_connection_that_goes_silent_ends_the_attempt(
     base.run("CREATE TABLE t (id int PRIMARY KEY, v text)", "INSERT INTO t VALUES (1, 'a')")
 
     def run(host: str, number: int) -> Any:
-        own = {"sink sql": {"table": f"t{number}"}, "source mysql-changes": {"idle": 0.01}}.get(plugin, {})
+        own = {"sink sql": {"table": f"t{number}"}, "source mysql-changes": {"idle_timeout": 0.01}}.get(
+            plugin, {}
+        )
         options = {"url": redirect(base, host), "table": "t", "timeout": FOR_EVER, "tls": "off"}
         return run_plugin(plugin, options | own, tmp_path)  # type: ignore[operator]  # all are dicts
 

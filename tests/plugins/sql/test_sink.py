@@ -128,34 +128,38 @@ async def test_text_fits_columns_with_types(base: Base) -> None:
     assert set(kinds(base).values()) & {"text", "longtext"} == set()
 
 
-@pytest.mark.parametrize("gone", ["keep", "delete", "mark"])
-async def test_rows_that_the_source_no_longer_has(base: Base, gone: str) -> None:
+@pytest.mark.parametrize("on_delete", ["keep", "delete", "soft_delete"])
+async def test_rows_that_the_source_no_longer_has(base: Base, on_delete: str) -> None:
     base.run("CREATE TABLE t (id int PRIMARY KEY, v int)", "INSERT INTO t VALUES (9, 9)")
-    await put(base, [{"id": 1, "v": 1}, {"id": 2, "v": 1}, {"id": 3, "v": 1}], gone=gone, **KEYED)
-    await put(base, [{"id": 2, "v": 2}], gone=gone, run=R2, **KEYED)
+    await put(base, [{"id": 1, "v": 1}, {"id": 2, "v": 1}, {"id": 3, "v": 1}], on_delete=on_delete, **KEYED)
+    await put(base, [{"id": 2, "v": 2}], on_delete=on_delete, run=R2, **KEYED)
     found = {row["id"]: row.get("_deleted_at") is not None for row in base.table("t")}
     assert (
         found
         == {
             "keep": {1: False, 2: False, 3: False, 9: False},
             "delete": {2: False, 9: False},
-            "mark": {1: True, 2: False, 3: True, 9: False},
-        }[gone]
+            "soft_delete": {1: True, 2: False, 3: True, 9: False},
+        }[on_delete]
     )
-    assert {*kinds(base)} == {"id", "v", *(["_deleted_at"] if gone == "mark" else [])}
-    await put(base, [{"id": 3, "v": 3}], gone=gone, run=R3, **KEYED)
+    assert {*kinds(base)} == {"id", "v", *(["_deleted_at"] if on_delete == "soft_delete" else [])}
+    await put(base, [{"id": 3, "v": 3}], on_delete=on_delete, run=R3, **KEYED)
     assert {row["id"]: row["v"] for row in base.table("t") if row.get("_deleted_at") is None}.get(3) == 3
 
 
-@pytest.mark.parametrize("gone", ["delete", "mark"])
-async def test_changes_that_name_deleted_rows(base: Base, gone: str) -> None:
+@pytest.mark.parametrize("on_delete", ["delete", "soft_delete"])
+async def test_changes_that_name_deleted_rows(base: Base, on_delete: str) -> None:
     rows = [{"id": 1, "v": "a", "_change": "read"}, {"id": 2, "v": "b", "_change": "read"}]
     await put(
-        base, rows, [{"id": 1, "_change": "delete"}, {"id": 3, "_change": "delete"}], gone=gone, **KEYED
+        base,
+        rows,
+        [{"id": 1, "_change": "delete"}, {"id": 3, "_change": "delete"}],
+        on_delete=on_delete,
+        **KEYED,
     )
     left = [(row["id"], row["v"]) for row in base.table("t") if row.get("_deleted_at") is None]
     assert left == [(2, "b")]
-    assert len(base.table("t")) == (1 if gone == "delete" else 2)
+    assert len(base.table("t")) == (1 if on_delete == "delete" else 2)
 
 
 async def test_several_tables_of_one_source(base: Base) -> None:

@@ -110,7 +110,7 @@ async def test_an_older_run_cannot_commit_once_a_newer_has_opened(tmp_path: Path
 
 
 async def test_a_run_is_not_published_silently_once_a_later_one_was(tmp_path: Path) -> None:
-    """Its rows are gone: of a run that adds rows, they would be missing beside those of the later."""
+    """Its rows are on_delete: of a run that adds rows, they would be missing beside those of the later."""
     await put(await opened(tmp_path, R1), ROWS[:1])
     await put(await opened(tmp_path, R2), ROWS[1:2])
     await publish(tmp_path, R2)

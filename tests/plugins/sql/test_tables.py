@@ -281,7 +281,9 @@ async def test_postgresql_fills_a_table_with_the_definition_of_the_source(
 
 
 @pytest.mark.parametrize("action", ["CASCADE", "SET NULL"])
-@pytest.mark.parametrize("options", [MODES["replace"], {**UPSERT, "gone": "delete"}], ids=["replace", "gone"])
+@pytest.mark.parametrize(
+    "options", [MODES["replace"], {**UPSERT, "on_delete": "delete"}], ids=["replace", "on_delete"]
+)
 async def test_deletes_never_cascade(db: Warehouse, action: str, options: dict[str, Any]) -> None:
     db.execute("CREATE TABLE t (id int PRIMARY KEY, v int)")
     await db.load(rows(1, 2, 3, v=1), **options)
@@ -300,8 +302,8 @@ async def test_a_reported_delete_of_a_referenced_row_is_a_dead_letter(db: Wareho
     db.execute(
         "CREATE TABLE t (id int PRIMARY KEY, boss int, FOREIGN KEY (boss) REFERENCES t (id) ON DELETE CASCADE)"
     )
-    await db.load(rows(1, boss=4, _change="read") + rows(2, 4, _change="read"), gone="delete", **UPSERT)
-    await db.load(rows(2, 4, _change="delete"), gone="delete", **UPSERT)
+    await db.load(rows(1, boss=4, _change="read") + rows(2, 4, _change="read"), on_delete="delete", **UPSERT)
+    await db.load(rows(2, 4, _change="delete"), on_delete="delete", **UPSERT)
     assert (db.execute("SELECT id, boss FROM t"), db.refused) == ([(1, 4), (4, None)], [4])
 
 
@@ -315,7 +317,9 @@ async def test_related_tables_are_replaced_together(db: Warehouse) -> None:
         assert db.execute("SELECT * FROM a") == [(n, n)]
 
 
-@pytest.mark.parametrize("options", [MODES["replace"], {**UPSERT, "gone": "delete"}], ids=["replace", "gone"])
+@pytest.mark.parametrize(
+    "options", [MODES["replace"], {**UPSERT, "on_delete": "delete"}], ids=["replace", "on_delete"]
+)
 async def test_a_stream_without_records_empties_its_copy(db: Warehouse, options: dict[str, Any]) -> None:
     await db.load({"a": rows(1), "b": rows(1)}, table="{stream}", **options)
     await db.load({"a": rows(2)}, table="{stream}", **options)
@@ -349,16 +353,16 @@ async def test_a_removed_field_becomes_null_and_a_column_of_the_user_stays(db: W
     assert db.execute("SELECT id, phone, fax, note FROM t") == [(1, None, None, "by hand")]
 
 
-@pytest.mark.parametrize("gone", ["keep", "mark"])
-async def test_a_deleted_row_keeps_its_last_values(db: Warehouse, gone: str) -> None:
+@pytest.mark.parametrize("on_delete", ["keep", "soft_delete"])
+async def test_a_deleted_row_keeps_its_last_values(db: Warehouse, on_delete: str) -> None:
     db.execute("CREATE TABLE t (id int PRIMARY KEY, v int NOT NULL)")
-    await db.load(rows(1, 2, 3, v=1, _change="read"), gone=gone, **UPSERT)
+    await db.load(rows(1, 2, 3, v=1, _change="read"), on_delete=on_delete, **UPSERT)
     changes = (
         rows(2, v=2, _change="update") + rows(1, 2, 3, 9, _change="delete") + rows(3, v=3, _change="insert")
     )
-    await db.load(changes, gone=gone, **UPSERT)
+    await db.load(changes, on_delete=on_delete, **UPSERT)
     assert (db.execute("SELECT id, v FROM t"), db.refused) == ([(1, 1), (2, 2), (3, 3)], [])
-    deleted = "_change = 'delete'" if gone == "keep" else "_deleted_at IS NOT NULL"
+    deleted = "_change = 'delete'" if on_delete == "keep" else "_deleted_at IS NOT NULL"
     assert db.execute(f"SELECT id FROM t WHERE {deleted}") == [(1,), (2,)]
 
 
