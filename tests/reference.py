@@ -1,4 +1,4 @@
-"""`make docs`: writes the generated parts of docs/ from the code that they describe.
+"""`make docs`: writes node.example.toml and the generated parts of docs/ from the code that they describe.
 
 A page marks such a part with the comments `<!-- generated: NAME -->` and `<!-- end -->`. `NAME` is "task",
 "commands", "node flags", "settings", "plugins", or a kind and a name of a plugin, such as "sink csv".
@@ -17,6 +17,7 @@ from unittest.mock import patch
 from collect_node.schema.spec import TaskFile
 from node.cli.app import build
 from node.cli.node_flags import build_parser
+from node.config.config import example_text
 from node.services import SERVICES
 from plugins.option_decoding import schema
 from plugins.reference import Option, tables
@@ -163,6 +164,7 @@ def _node_flags() -> str:
 
 
 def main() -> None:
+    (ROOT / "node.example.toml").write_text(example_text(), encoding="utf-8")
     for page in PAGES:
         text = page.read_text(encoding="utf-8")
         if (now := generated(text)) != text:

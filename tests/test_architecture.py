@@ -250,9 +250,3 @@ def test_no_field_hides_the_type_of_another(package: str) -> None:
             names |= {each.name for each in made.body if isinstance(each, ast.FunctionDef)}
             used = {n.id for each in fields for n in ast.walk(each.annotation) if isinstance(n, ast.Name)}
             assert not names & used, f"{label(path)}: {made.name}"
-
-
-def test_the_example_configuration_is_the_packaged_one() -> None:
-    assert (ROOT / "node.example.toml").read_bytes() == (
-        ROOT / "node" / "config" / "example.toml"
-    ).read_bytes()

@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -9,28 +10,9 @@ from typing import Any
 
 import msgspec
 
-from node.config.config import ConfigError, example_text, load
-from node.config.sources import FLAGS
+from node.config.config import KEYS, ConfigError, example_text, load
 
 JOIN = "COLLECT_JOIN"
-HELP = {
-    "node.name": ("NAME", "name of this node in lists (default: the host name)"),
-    "node.data_dir": ("DIR", "folder for keys, log and archive (default: ~/.local/share/collect-node)"),
-    "http.bind": ("HOST:PORT", "address of the HTTP API (default: 127.0.0.1:8700; port 0 picks a free port)"),
-    "http.advertise": ("HOST:PORT", "address at which others reach the HTTP API, if it differs"),
-    "http.token_file": ("FILE", "file with the bearer token that API clients must send"),
-    "mesh.bind": (
-        "HOST:PORT",
-        "address of the mesh port; the next two ports are used too (default: 0.0.0.0:8701)",
-    ),
-    "mesh.advertise": ("HOST:PORT", "address at which other nodes reach the mesh port, if it differs"),
-    "mesh.seeds": ("HOST[:PORT]", "address of a node to contact first; repeat it for several"),
-    "mesh.key_file": ("FILE", "file with the key of the mesh"),
-    "node.region": ("NAME", "region of this node; copies of a task stay in its region (default: local)"),
-    "node.roles": ("LIST", "what this node does (default: api,collect,store)"),
-    "node.zone": ("NAME", "zone of this node; copies of a task are spread over zones"),
-    "gossip.profile": ("NAME", "timing of failure detection: local, lan or wan (default: lan)"),
-}
 
 
 class Flags(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,21 +36,9 @@ def parse(argv: Sequence[str]) -> Flags:
     """Parse `argv`, given without the program's name. Exits with 0 for --help and --version, with 2 for wrong
     usage.
     """
-    given = build_parser().parse_args(argv)
-    settings = {key: getattr(given, key) for key in HELP if getattr(given, key) is not None}
-    if given.no_mdns:
-        settings["mesh.mdns"] = False
-    return Flags(
-        config=given.config,
-        settings=settings,
-        join=given.join,
-        join_file=given.join_file,
-        init=given.init,
-        check=given.check,
-        verify=given.verify,
-        new_key=given.new_key,
-        salvage=given.salvage,
-    )
+    arguments = vars(build_parser().parse_args(argv))
+    settings = {key: value for key, value in arguments.items() if key in KEYS and value is not None}
+    return Flags(settings=settings, **{name: value for name, value in arguments.items() if name not in KEYS})
 
 
 def join_token(flags: Flags, environ: Mapping[str, str]) -> str | None:
@@ -171,10 +141,29 @@ def build_parser() -> argparse.ArgumentParser:
     )
     add = parser.add_argument
     add("--config", type=Path, metavar="FILE", help="configuration file (default: ./node.toml if it exists)")
-    for key, (metavar, text) in HELP.items():
-        action = "append" if key == "mesh.seeds" else "store"
-        add(FLAGS[key], dest=key, metavar=metavar, help=text, action=action)
-    add("--no-mdns", action="store_true", help="do not search the local network for a mesh")
+    for name, key in KEYS.items():
+        if key.flag is None:
+            continue
+        sentence = (key.about.description or "").partition(". ")[0].removesuffix(".")
+        text = sentence[0].lower() + sentence[1:]
+        if not key.flag.metavar:
+            add(key.flag.name, dest=name, action="store_const", const=False, help=f"do not {text}")
+        elif key.flag.repeatable:
+            add(
+                key.flag.name,
+                dest=name,
+                metavar=key.flag.metavar,
+                action="append",
+                help=f"{text}; repeat it for several",
+            )
+        else:
+            default = re.sub(r'[\[\]" ]', "", key.format_default())
+            add(
+                key.flag.name,
+                dest=name,
+                metavar=key.flag.metavar,
+                help=text + (default and f" (default: {default})"),
+            )
     add("--join", metavar="TOKEN", help=f"join a mesh; `collect token join` prints the token (or set {JOIN})")
     add("--join-file", type=Path, metavar="FILE", help="file with the token; - reads it from standard input")
     add("--init", action="store_true", help="write a commented node.toml and exit")
@@ -182,5 +171,5 @@ def build_parser() -> argparse.ArgumentParser:
     add("--verify", action="store_true", help="look for damage in log and archive and exit; needs no key")
     add("--new-key", type=Path, metavar="FILE", help="write a key for a new mesh and exit")
     add("--salvage", action="store_true", help="start with the readable part of a damaged log or archive")
-    add("--version", action=_Version, nargs=0, help="show the version and exit")
+    add("--version", action=_Version, nargs=0, default=argparse.SUPPRESS, help="show the version and exit")
     return parser

@@ -1,13 +1,12 @@
-"""Reads the settings of a node: node.toml, environment and flags.
+"""Reads the configuration of a node from node.toml, the environment and flags.
 
-    config.py      every key with its type, bounds and default; the rules between keys; `load`
-    sources.py     where a value comes from, which source wins, and the line to name in an error
-    setting.py     a setting of the whole mesh, which is not in node.toml
-    values.py      parsers for single values
-    example.toml   a commented node.toml with every key, for `collect-node --init`
+    config    declares every key; checks the rules between keys; loads the configuration
+    stores    declares the sections `[stores.NAME]`
+    keys      reads the declarations, and writes the example file from them
+    sources   decides which source of a value wins, and finds the line to name in an error
+    values    parsers for single values
+    setting   a setting of the whole mesh, which is not in node.toml
 
 Each key's value comes from the first source that has it: flag, environment (`COLLECT_<SECTION>__<KEY>`), file,
 default. All errors are collected and reported at once.
-
-May import: collect_node.schema, node.spec, msgspec.
 """

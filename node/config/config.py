@@ -1,7 +1,7 @@
-"""Loads node.toml into a typed `Config`, and reports every error at once.
+"""Declares every key of node.toml, loads them into a typed `Config`, and reports every error at once.
 
-`KEYS` lists every key with its parser. The structs below hold types and defaults. `_conflicts`
-has the rules between keys.
+Environment variables, flags and node.example.toml derive from these declarations, as `node.config.keys` describes.
+The docstring of a section appears in the example file, and the first sentence of a key is the help of its flag.
 """
 
 import os
@@ -9,137 +9,222 @@ import pwd
 import socket
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import psutil
 
 from collect_node.plugin import MAX_DOWNLOAD
+from collect_node.plugin.options import about
 from collect_node.schema.cluster import NODE_ROLES
 from node.config import values as v
+from node.config.keys import Flag, format_section, list_keys
 from node.config.sources import ConfigError, ConfigItem, Entry, current_folder, gather, is_there
-from node.config.stores import STORE_KEYS, StoreConfig, stores_of
+from node.config.stores import STORES, StoreConfig
 from node.config.values import Address
 
 __all__ = ["Address", "Config", "ConfigError", "ConfigItem", "example_text", "load"]
 
-NAME = v.text(r"[A-Za-z0-9._-]{1,63}", "1 to 63 letters, digits or . _ -")
-
-KEYS: dict[str, v.Parser] = {
-    "node.name": NAME,
-    "node.data_dir": v.path,
-    "node.region": v.text(r"[a-z0-9]{1,9}", "1 to 9 lower-case letters or digits"),
-    "node.zone": v.text(r"[A-Za-z0-9._-]{0,32}", "at most 32 letters, digits or . _ -"),
-    "node.weight": v.number(0.01, 100),
-    "node.labels": v.labels,
-    "node.roles": v.some_of(*NODE_ROLES),
-    "http.bind": v.address("127.0.0.1"),
-    "http.advertise": v.reachable(65535),
-    "http.token_file": v.existing_file,
-    "http.tls_cert": v.existing_file,
-    "http.tls_key": v.existing_file,
-    "http.insecure": v.flag,
-    "mesh.bind": v.address("0.0.0.0", 65533),  # noqa: S104  (the mesh plane is encrypted and admits members only)
-    "mesh.advertise": v.reachable(65533),
-    "mesh.seeds": v.seeds,
-    "mesh.mdns": v.flag,
-    "mesh.key_file": v.file_or_pipe,
-    "gossip.profile": v.choice("local", "lan", "wan"),
-    "state.replicas": v.integer(1, 7),
-    "state.durability": v.integer(1, 2),
-    "state.retention": v.period(60.0),
-    "state.region_takeover": v.period(1.0),
-    "state.audit_retention": v.period(60.0),
-    "encryption.key": v.key_source,
-    "encryption.old_key": v.key_source,
-    "encryption.state": v.flag,
-    "backup.url": v.folder_or_bucket,
-    "backup.recipients": v.recipients,
-    "backup.keep": v.period(86_400.0),
-    "resources.workers": v.integer(0, 256),
-    "resources.worker_memory": v.memory,
-    "resources.concurrency": v.integer(1, 10_000),
-    "roots.*.path": v.folder,
-    "roots.*.shared": v.flag,
-    "network.allow": v.networks,
-    "network.deny": v.networks,
-    "network.proxy": v.text(
-        r"(https?://[^\s/]+/?)?", "the URL of a proxy, such as http://proxy.example.com:3128"
-    ),
-    "network.no_proxy": v.texts,
-    "network.ca_file": v.authorities,
-    "network.max_download": v.positive_size,
-    **STORE_KEYS,
-    "exec.programs": v.programs,
-    "log.level": v.choice("debug", "info", "warning", "error"),
-    "log.format": v.choice("text", "json"),
-}
+DAY = 86_400.0
+EXAMPLE_HEADER = """\
+# Configuration of a collect-node. It lists every key with its default value; leave out a key to keep its default.
+# A flag overrides an environment variable (COLLECT_<SECTION>__<KEY>), which overrides this file.
+# Check this file with `collect-node --config node.toml --check`. Relative paths start at the folder of this file."""
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """This node's name, place and capacity. `weight`: its share of slots and shards, relative to other nodes."""
+    """The name, location and capacity of this node."""
 
-    name: str
-    data_dir: Path
-    region: str = "local"
-    zone: str = ""
-    weight: float = 1.0
-    labels: dict[str, str] = {}
-    roles: tuple[str, ...] = NODE_ROLES
+    name: Annotated[
+        str,
+        about(
+            "Name of this node in lists; by default the host name. Letters, digits and . _ -", "collector-1"
+        ),
+        v.text(r"[A-Za-z0-9._-]{1,63}", "1 to 63 letters, digits or . _ -"),
+        Flag("--name", "NAME"),
+    ] = ""
+    data_dir: Annotated[
+        Path,
+        about("Folder for this node's keys, log and archive. Give each node its own."),
+        v.path,
+        Flag("--data-dir", "DIR"),
+    ] = Path("~/.local/share/collect-node")
+    region: Annotated[
+        str,
+        about(
+            "Region of this node, in 1 to 9 lower-case letters or digits. Each task has a home region, whose nodes "
+            "store and run it. A node in another region keeps one more copy, a few seconds old."
+        ),
+        v.text(r"[a-z0-9]{1,9}", "1 to 9 lower-case letters or digits"),
+        Flag("--region", "NAME"),
+    ] = "local"
+    zone: Annotated[
+        str,
+        about("Rack or availability zone of this node. The copies of a task are spread over zones."),
+        v.text(r"[A-Za-z0-9._-]{0,32}", "at most 32 letters, digits or . _ -"),
+        Flag("--zone", "NAME"),
+    ] = ""
+    weight: Annotated[
+        float,
+        about("This node's share of tasks and shards relative to other nodes, 0.01 to 100."),
+        v.number(0.01, 100),
+    ] = 1.0
+    labels: Annotated[
+        dict[str, str], about('Labels for the [placement] of tasks, such as { disk = "ssd" }.'), v.labels
+    ] = {}
+    roles: Annotated[
+        tuple[str, ...],
+        about(
+            'What this node does. "api" answers the HTTP API, "collect" runs sources and sinks, "store" keeps tasks.'
+        ),
+        v.some_of(*NODE_ROLES),
+        Flag("--roles", "LIST"),
+    ] = NODE_ROLES
 
 
 class HttpConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The HTTP API.
+    """The HTTP API. On an address other than loopback it needs TLS, or insecure = true."""
 
-    `token_file`: holds the bearer token, in place of the node's own.
-    `insecure`: allow plain HTTP on an address other than loopback.
-    """
-
-    bind: Address = Address("127.0.0.1", 8700)
-    advertise: Address | None = None
-    token_file: Path | None = None
-    tls_cert: Path | None = None
-    tls_key: Path | None = None
-    insecure: bool = False
+    bind: Annotated[
+        Address,
+        about("Address of the HTTP API; port 0 picks a free port and prints it."),
+        v.address("127.0.0.1"),
+        Flag("--http", "HOST:PORT"),
+    ] = Address("127.0.0.1", 8700)
+    advertise: Annotated[
+        Address | None,
+        about("Address at which others reach the HTTP API, if it differs (NAT, containers)."),
+        v.reachable(65535),
+        Flag("--advertise-http", "HOST:PORT"),
+    ] = None
+    token_file: Annotated[
+        Path | None,
+        about(
+            "File with the bearer token that API clients must send. One line, mode 0600. Empty: all nodes share a "
+            "token, which each writes to `api.token` in its data directory. `collect` finds it there."
+        ),
+        v.existing_file,
+        Flag("--http-token-file", "FILE"),
+    ] = None
+    tls_cert: Annotated[
+        Path | None,
+        about("Certificate chain in PEM. A renewed file is loaded within seconds."),
+        v.existing_file,
+    ] = None
+    tls_key: Annotated[Path | None, about("Private key of the certificate, in PEM."), v.existing_file] = None
+    insecure: Annotated[
+        bool, about("Allow plain HTTP on any address, for example behind a proxy that handles TLS."), v.flag
+    ] = False
 
 
 class MeshConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """How this node meets the others. `bind`: it uses this port and the next two; port 0 picks free ports."""
+    """How this node finds the other nodes."""
 
-    bind: Address = Address("0.0.0.0", 8701)  # noqa: S104
-    advertise: Address | None = None
-    seeds: tuple[str, ...] = ()
-    mdns: bool = True
-    key_file: Path | None = None
+    bind: Annotated[
+        Address,
+        about("Address of the mesh port; the next two ports are used too. Port 0 picks three free ports."),
+        v.address("0.0.0.0", 65533),  # noqa: S104  (the mesh plane is encrypted and admits members only)
+        Flag("--mesh", "HOST:PORT"),
+    ] = Address("0.0.0.0", v.MESH_PORT)  # noqa: S104
+    advertise: Annotated[
+        Address | None,
+        about("Address at which other nodes reach the mesh port, if it differs."),
+        v.reachable(65533),
+        Flag("--advertise-mesh", "HOST:PORT"),
+    ] = None
+    seeds: Annotated[
+        tuple[str, ...],
+        about('Nodes to contact first. Each is "host:port" or a DNS name, of which all addresses are tried.'),
+        v.seeds,
+        Flag("--seed", "HOST[:PORT]", repeatable=True),
+    ] = ()
+    mdns: Annotated[bool, about("Search the local network for a mesh."), v.flag, Flag("--no-mdns")] = True
+    key_file: Annotated[
+        Path | None,
+        about(
+            "File with the key of the mesh. Nodes with the same key find and join each other. To add a single host, a "
+            "one-time token is safer: run `collect token join` on a member, then `collect-node --join TOKEN` here. "
+            "After `collect token rotate`, members get the new key automatically and ignore this file. To add more "
+            "nodes with a key file, copy `cluster.key` again from a member's data directory."
+        ),
+        v.file_or_pipe,
+        Flag("--key-file", "FILE"),
+    ] = None
 
 
 class GossipConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """`profile`: timing of failure detection: `local` (all nodes on one host), `lan` or `wan`."""
+    """Failure detection. Slower timing tolerates a worse network, but work moves away from a dead node later."""
 
-    profile: str = "lan"
+    profile: Annotated[
+        str,
+        about('Timing of failure detection: "local" (all nodes on one host), "lan" or "wan".'),
+        v.choice("local", "lan", "wan"),
+        Flag("--profile", "NAME"),
+    ] = "lan"
 
 
 class StateConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """How tasks are stored.
+    """How tasks are stored, and for how long."""
 
-    `replicas`: copies of each slot. `durability`: disks that a submit waits for. `retention`:
-    seconds for which an unnamed task is kept after it ends. `region_takeover`: seconds after which another region
-    continues the tasks of a dead region. `audit_retention`: seconds for which the audit log is kept.
-    """
-
-    replicas: int = 3
-    durability: int = 2
-    retention: float = 30 * 86_400.0
-    region_takeover: float = 60.0
-    audit_retention: float = 90 * 86_400.0
+    replicas: Annotated[
+        int,
+        about(
+            "Copies of each task in its region, 1 to 7. More survive more failures, but cost disk space and traffic."
+        ),
+        v.integer(1, 7),
+    ] = 3
+    durability: Annotated[
+        int,
+        about(
+            "Disks that a submit waits for, 1 or 2. If no second disk has the task within a second, the task is "
+            "accepted on one. To be refused in that case, submit with `--durability 2`."
+        ),
+        v.integer(1, 2),
+    ] = 2
+    retention: Annotated[
+        float,
+        about(
+            'How long an unnamed task is kept after it ends, at least "1m". Named tasks stay until you delete them. '
+            "A task takes a few hundred bytes of disk space, or about 20 bytes if it is part of a bulk submit.",
+            title="duration",
+        ),
+        v.period(60.0),
+    ] = 30 * DAY
+    region_takeover: Annotated[
+        float,
+        about(
+            'How long a whole region must be dead before other regions continue its unpinned tasks, at least "1s". '
+            "A region that is only cut off continues its tasks too, so a shorter time means more duplicate work.",
+            title="duration",
+        ),
+        v.period(1.0),
+    ] = 60.0
+    audit_retention: Annotated[
+        float,
+        about('How long the audit log of this node is kept, at least "1m".', title="duration"),
+        v.period(60.0),
+    ] = 90 * DAY
 
 
 class EncryptionConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """`key`, `old_key`: where the key of the data directory comes from. `state`: also encrypt log and archive."""
+    """Encryption of the data directory. Without a key, secrets are encrypted with a key in the directory itself."""
 
-    key: str = ""
-    old_key: str = ""
-    state: bool = False
+    key: Annotated[
+        str,
+        about(
+            'Where the key comes from: "file:PATH", "credential:NAME" of systemd, or "command:LINE". '
+            "It needs at least 32 random characters."
+        ),
+        v.key_source,
+    ] = ""
+    old_key: Annotated[
+        str, about("To change the key, name the previous one here for one start."), v.key_source
+    ] = ""
+    state: Annotated[
+        bool,
+        about("Also encrypt the log and the archive, which hold specs, cursors and dead letters."),
+        v.flag,
+    ] = False
 
     @property
     def files(self) -> list[Path]:
@@ -149,59 +234,128 @@ class EncryptionConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """`url`: a folder or a bucket; empty for no backup. `recipients`: age public keys. `keep`: seconds."""
+    """The backup. Use the same on all nodes."""
 
-    url: str = ""
-    recipients: tuple[str, ...] = ()
-    keep: float = 30 * 86_400.0
+    url: Annotated[
+        str,
+        about(
+            'A folder that exists, or a bucket such as "s3://backups/collect". Empty: no backup. '
+            "A bucket takes AWS_ENDPOINT_URL, AWS_REGION and its keys from the environment."
+        ),
+        v.folder_or_bucket,
+    ] = ""
+    recipients: Annotated[
+        tuple[str, ...], about("Public keys to encrypt to. `collect backup key` makes one."), v.recipients
+    ] = ()
+    keep: Annotated[
+        float,
+        about(
+            'How long a folder keeps backups, at least "1d". A bucket keeps all, so give it a lifecycle rule.',
+            title="duration",
+        ),
+        v.period(DAY),
+    ] = 30 * DAY
 
 
 class ResourcesConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """`workers`: processes that run shards; 0 in the file means one per CPU. `worker_memory`: bytes that one of them
-    may use; 0 in the file means half of the host's memory. `concurrency`: shards that run at once.
-    """
+    """How much of this host the node uses."""
 
-    workers: int
-    worker_memory: int
-    concurrency: int = 64
+    workers: Annotated[
+        int,
+        about(
+            "Worker processes; 0 for one per CPU. Each serves one tenant; with more busy tenants, they take turns."
+        ),
+        v.integer(0, 256),
+    ] = 0
+    worker_memory: Annotated[
+        int,
+        about(
+            'The most memory that one worker may use, such as "2GiB"; 0 for half of this host\'s memory. '
+            "A worker that uses more is killed. Its shards continue from the last commit."
+        ),
+        v.memory,
+    ] = 0
+    concurrency: Annotated[
+        int,
+        about(
+            "Shards that run at once on this node, 1 to 10000. More shards need more memory and open files."
+        ),
+        v.integer(1, 10_000),
+    ] = 64
 
 
 class RootConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """A folder that plugins may use. `shared`: it is the same folder on every node that declares this root."""
+    """Sources and sinks can use only files below a root, [roots.NAME]. A path in a task is "NAME:relative/path". A path
+    without a name is below the root `default`. Unless you declare it, that is the folder in which the node was started,
+    but never a home folder or /, because tasks could read the keys there.
+    """
 
-    path: Path
-    shared: bool = False
+    path: Annotated[Path, about("The folder.", "/srv/collect"), v.folder]
+    shared: Annotated[
+        bool,
+        about(
+            "All nodes that declare this root see the same folder (NFS), so its tasks can move between them."
+        ),
+        v.flag,
+    ] = False
 
 
 class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """How plugins reach other hosts.
+    """How sources and sinks reach other hosts. `allow` and `deny` add to the built-in rules."""
 
-    `allow`, `deny`: CIDR networks that they may or must not connect to, besides the built-in rules. `proxy`: where HTTP
-    requests go, except those to the domains in `no_proxy`. `ca_file`: extra certificates to trust. `max_download`: the
-    most bytes that a plugin may copy from one response.
-    """
-
-    allow: tuple[str, ...] = ()
-    deny: tuple[str, ...] = ()
-    proxy: str = ""
-    no_proxy: tuple[str, ...] = ()
-    ca_file: Path | None = None
-    max_download: int = MAX_DOWNLOAD
+    allow: Annotated[tuple[str, ...], about("Networks (CIDR) that they may connect to."), v.networks] = ()
+    deny: Annotated[tuple[str, ...], about("Networks (CIDR) that they must not connect to."), v.networks] = ()
+    proxy: Annotated[
+        str,
+        about(
+            'A proxy for HTTP requests, such as "http://proxy.example.com:3128". The proxy decides which addresses its '
+            "requests reach. If its own address is private, add it to `allow`."
+        ),
+        v.text(r"(https?://[^\s/]+/?)?", "the URL of a proxy, such as http://proxy.example.com:3128"),
+    ] = ""
+    no_proxy: Annotated[tuple[str, ...], about("Domains that are reached without the proxy."), v.texts] = ()
+    ca_file: Annotated[
+        Path | None,
+        about("More certificate authorities (PEM) that HTTP sources and sinks trust."),
+        v.authorities,
+    ] = None
+    max_download: Annotated[
+        int,
+        about(
+            "The largest file that a task may copy from a URL into the temporary folder. It also caps the option "
+            "`max_bytes`. The quotas `storage` and `bytes_per_day` of a tenant lower it for that tenant.",
+            title="size",
+        ),
+        v.positive_size,
+    ] = MAX_DOWNLOAD
 
 
 class ExecConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """`programs`: name -> command of the programs that tasks may run."""
+    """The programs that tasks may run. A program has all rights of the node's user."""
 
-    programs: dict[str, tuple[str, ...]] = {}
+    programs: Annotated[
+        dict[str, tuple[str, ...]],
+        about(
+            "`collect connectors install NAME` installs a Singer or Airbyte program, and prints its line.",
+            {"tap-mysql": ["tap-mysql"], "orders": ["python3", "./orders.py"]},
+        ),
+        v.programs,
+    ] = {}
 
 
 class LogConfig(msgspec.Struct, frozen=True, kw_only=True):
-    level: str = "info"
-    format: str = "text"
+    """The log, which goes to standard error."""
+
+    level: Annotated[
+        str, about('"debug", "info", "warning" or "error".'), v.choice("debug", "info", "warning", "error")
+    ] = "info"
+    format: Annotated[str, about('"text" for people, "json" for programs.'), v.choice("text", "json")] = (
+        "text"
+    )
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """All of node.toml. `source`: the file that was read, or None."""
+    """All of node.toml, with durations in seconds and sizes in bytes. `source` is the file that was read, if any."""
 
     source: Path | None
     node: NodeConfig
@@ -219,6 +373,17 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     log: LogConfig
 
 
+PLAIN_SECTIONS: dict[str, type[msgspec.Struct]] = {
+    field.name: field.type for field in msgspec.structs.fields(Config) if isinstance(field.type, type)
+}
+SECTIONS = (
+    PLAIN_SECTIONS | {"roots.*": RootConfig} | {f"stores.{name}": kind for name, kind in STORES.items()}
+)
+KEYS = {
+    f"{section}.{name}": key for section, kind in SECTIONS.items() for name, key in list_keys(kind).items()
+}
+
+
 def load(
     path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any], *, cwd: Path | None = None
 ) -> Config:
@@ -230,7 +395,7 @@ def load(
     cwd = cwd or current_folder()
     if path is None and is_there(cwd / "node.toml"):
         path = cwd / "node.toml"
-    entries, items = gather(path, environ, flags, known=list(KEYS), cwd=cwd)
+    entries, items = gather(path, environ, flags, known=KEYS, cwd=cwd)
     values = _parse(entries, items)
     items += _conflicts(values, entries)
     if items:
@@ -240,14 +405,15 @@ def load(
 
 def example_text() -> str:
     """Return a commented node.toml with every key. Used unchanged, it keeps all defaults."""
-    return (Path(__file__).parent / "example.toml").read_text(encoding="utf-8")
+    paragraphs = [text for name, section in SECTIONS.items() for text in format_section(name, section)]
+    return "\n\n".join([EXAMPLE_HEADER, *paragraphs]) + "\n"
 
 
 def _parse(entries: Mapping[str, Entry], items: list[ConfigItem]) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for key, entry in entries.items():
         section, *_, name = key.split(".")
-        parser = KEYS[key if key in KEYS else f"{section}.*.{name}"]
+        parser = KEYS[key if key in KEYS else f"{section}.*.{name}"].parse
         try:
             values[key] = parser(entry.raw, entry.base)
         except ValueError as error:
@@ -266,7 +432,8 @@ def _conflicts(values: Mapping[str, Any], entries: Mapping[str, Entry]) -> list[
         return ConfigItem(where=where, key=key, value=shown, message=message)
 
     mistakes = []
-    replicas, durability = values.get("state.replicas", 3), values.get("state.durability", 2)
+    effective = {name: key.default for name, key in KEYS.items()} | dict(values)
+    replicas, durability = effective["state.replicas"], effective["state.durability"]
     if replicas < durability:
         mistakes.append(item("state.replicas", f"must be at least state.durability, which is {durability}"))
     for one, other in (("http.tls_cert", "http.tls_key"), ("http.tls_key", "http.tls_cert")):
@@ -276,11 +443,10 @@ def _conflicts(values: Mapping[str, Any], entries: Mapping[str, Entry]) -> list[
         mistakes.append(item("encryption.state", "needs encryption.key as well"))
     if values.get("backup.url") and not ("backup.recipients" in entries and entries["backup.recipients"].raw):
         mistakes.append(item("backup.url", "needs backup.recipients as well; `collect backup key` makes one"))
-    bind = values.get("http.bind", Address("127.0.0.1", 8700))
+    bind, mesh = effective["http.bind"], effective["mesh.bind"]
     if not (bind.loopback or _given(entries, "http.tls_cert") or values.get("http.insecure")):
         remedy = "set http.tls_cert and http.tls_key, or http.insecure = true if something else encrypts"
         mistakes.append(item("http.bind", f"is not a loopback address: {remedy}"))
-    mesh = values.get("mesh.bind", Address("0.0.0.0", v.MESH_PORT))  # noqa: S104
     if mesh.port and 0 <= bind.port - mesh.port < v.MESH_PORTS and _one_host(bind, mesh):
         ports = f"mesh.bind uses ports {mesh.port} to {mesh.port + v.MESH_PORTS - 1}"
         blame_http = "http.bind" in values or "mesh.bind" not in values
@@ -297,7 +463,7 @@ def _conflicts(values: Mapping[str, Any], entries: Mapping[str, Entry]) -> list[
     mistakes += [
         item(key, f"needs {url} as well")
         for key in values
-        if key in STORE_KEYS and (url := key.rpartition(".")[0] + ".url") not in entries
+        if key.startswith("stores.") and (url := key.rpartition(".")[0] + ".url") not in entries
     ]
     return mistakes
 
@@ -314,56 +480,38 @@ def _given(entries: Mapping[str, Entry], key: str) -> bool:
 
 
 def _build(source: Path | None, values: Mapping[str, Any], cwd: Path) -> Config:
-    def section(name: str) -> dict[str, Any]:
-        prefix = name + "."
-        return {key.removeprefix(prefix): value for key, value in values.items() if key.startswith(prefix)}
-
-    node = {"name": _host_name(), **section("node")}
-    node["data_dir"] = node.get("data_dir") or Path("~/.local/share/collect-node").expanduser()
-    resources = section("resources")
-    resources["workers"] = resources.get("workers") or os.cpu_count() or 1
-    resources["worker_memory"] = resources.get("worker_memory") or psutil.virtual_memory().total // 2
-    return Config(
-        source=source,
-        node=NodeConfig(**node),
-        http=HttpConfig(**section("http")),
-        mesh=MeshConfig(**section("mesh")),
-        gossip=GossipConfig(**section("gossip")),
-        state=StateConfig(**section("state")),
-        encryption=EncryptionConfig(**section("encryption")),
-        backup=BackupConfig(**section("backup")),
-        resources=ResourcesConfig(**resources),
-        roots=_roots(section("roots"), cwd),
-        network=NetworkConfig(**section("network")),
-        stores=stores_of(section("stores")),
-        exec=ExecConfig(**section("exec")),
-        log=LogConfig(**section("log")),
-    )
+    """Group the parsed values into their sections, and fill in the defaults that depend on this host."""
+    host_defaults = {
+        "node.name": _host_name(),
+        "node.data_dir": KEYS["node.data_dir"].default.expanduser(),
+        "resources.workers": os.cpu_count() or 1,
+        "resources.worker_memory": psutil.virtual_memory().total // 2,
+    }
+    values = {**values, **{key: values.get(key) or default for key, default in host_defaults.items()}}
+    tables: dict[str, dict[str, Any]] = {name: {} for name in PLAIN_SECTIONS}
+    for key, value in values.items():
+        section, _, name = key.rpartition(".")
+        tables.setdefault(section, {})[name] = value
+    sections: dict[str, Any] = {"roots": {}, "stores": {}}
+    for section, table in tables.items():
+        group, _, name = section.partition(".")
+        if name:
+            sections[group][name] = SECTIONS.get(section, RootConfig)(**table)
+        else:
+            sections[group] = SECTIONS[section](**table)
+    if "default" not in sections["roots"] and cwd != Path("/") and not is_home(cwd):
+        sections["roots"]["default"] = RootConfig(path=cwd)
+    sections["roots"] = dict(sorted(sections["roots"].items()))
+    return Config(source=source, **sections)
 
 
 def is_home(folder: Path) -> bool:
-    """Whether the folder is this user's home, or holds any user's SSH keys."""
+    """Whether the folder is this user's home, or holds any user's SSH keys. Tasks must not read such a folder."""
     try:
         home = Path(pwd.getpwuid(os.getuid()).pw_dir)
     except KeyError:  # a container's user may have no passwd entry
         home = None
     return (folder / ".ssh").exists() or folder == home
-
-
-def _roots(values: Mapping[str, Any], cwd: Path) -> dict[str, RootConfig]:
-    """The declared roots. If none is named `default`, the current folder becomes it, unless it is `/` or the home of a
-    user: tasks could read the user's keys there.
-    """
-    roots = {
-        key.removesuffix(".path"): RootConfig(
-            path=value, shared=values.get(key.removesuffix("path") + "shared", False)
-        )
-        for key, value in values.items()
-        if key.endswith(".path")
-    }
-    if "default" not in roots and cwd != Path("/") and not is_home(cwd):
-        roots["default"] = RootConfig(path=cwd)
-    return dict(sorted(roots.items()))
 
 
 def _host_name() -> str:

@@ -1,12 +1,14 @@
 """Declares a setting of the whole mesh, and checks a value for it. Settings change while nodes run."""
 
 import dataclasses
+import ipaddress
 import re
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar, cast
 
 import msgspec
 
+from collect_node.schema.access import TenantPolicy
 from node.spec import units
 from node.spec.check import convert_value, is_struct, type_parts
 from node.spec.problems import Problems, escape
@@ -73,3 +75,27 @@ def _with_numbers(shape: Any, value: Any, pointer: str, problems: Problems) -> A
             except ValueError as error:
                 problems.add(pointer, str(error), value=value)
     return value
+
+
+def _check_policy(policy: TenantPolicy) -> None:
+    if "default" in policy.roots:
+        raise ValueError(
+            "roots: 'default' holds the folders of all tenants; declare another root in node.toml"
+        )
+    for network in policy.networks:
+        try:
+            ipaddress.ip_network(network)
+        except ValueError:
+            raise ValueError(
+                f"networks: {network[:64]!r} is not a network; write it as 10.1.0.0/16"
+            ) from None
+
+
+TENANTS: Setting[TenantPolicy | None] = Setting(
+    "tenants.*",
+    TenantPolicy,
+    None,
+    "What a tenant may use. `collect tenant` changes it.",
+    check=_check_policy,
+)
+"""Each tenant is a setting, so its changes have a history and merge like any other."""

@@ -9,28 +9,11 @@ from typing import Any
 
 import msgspec
 
+from node.config.keys import ConfigKey
 from node.config.values import shown
 
 PREFIX = "COLLECT_"
 SECRETS = "COLLECT_SECRET_"
-FLAGS = {
-    "node.name": "--name",
-    "node.data_dir": "--data-dir",
-    "http.bind": "--http",
-    "http.advertise": "--advertise-http",
-    "http.token_file": "--http-token-file",
-    "mesh.bind": "--mesh",
-    "mesh.advertise": "--advertise-mesh",
-    "mesh.seeds": "--seed",
-    "mesh.mdns": "--no-mdns",
-    "mesh.key_file": "--key-file",
-    "node.region": "--region",
-    "node.zone": "--zone",
-    "node.roles": "--roles",
-    "gossip.profile": "--profile",
-}
-"""The keys that a flag of `collect-node` can set."""
-
 MAX_FILE = 1 << 20
 """Bytes. A larger file is not a configuration file."""
 PASSWORD = re.compile(r"^(\S{1,20}://[^:/]*:).*@")
@@ -95,19 +78,22 @@ def gather(
     environ: Mapping[str, str],
     flags: Mapping[str, Any],
     *,
-    known: Sequence[str],
+    known: Mapping[str, ConfigKey],
     cwd: Path,
 ) -> tuple[dict[str, Entry], list[ConfigItem]]:
     """Return the winning entry of each known key, and the errors: an unreadable file, unknown keys."""
     items: list[ConfigItem] = []
     sections = {name.split(".")[0] for name in known}
-    written = [*_from_file(path, items, sections), *_from_environ(environ, cwd), *_from_flags(flags, cwd)]
+    written = [*_from_file(path, items, sections), *_from_environ(environ, cwd)]
+    written += [
+        (key, Entry(raw, f"flag {flag.name}", cwd)) for key, raw in flags.items() if (flag := known[key].flag)
+    ]
     entries: dict[str, Entry] = {}
     for key, entry in written:
         if _shape(key) in known:
             entries[key] = entry
         else:
-            items.append(ConfigItem(where=entry.where, key=key, message=_unknown(key, known)))
+            items.append(ConfigItem(where=entry.where, key=key, message=_unknown(key, list(known))))
     return entries, items
 
 
@@ -227,7 +213,3 @@ def _from_environ(environ: Mapping[str, str], cwd: Path) -> list[tuple[str, Entr
             key = name.removeprefix(PREFIX).lower().replace("__", ".")
             values.append((key, Entry(text, f"environment {name}", cwd)))
     return values
-
-
-def _from_flags(flags: Mapping[str, Any], cwd: Path) -> list[tuple[str, Entry]]:
-    return [(key, Entry(raw, f"flag {FLAGS[key]}", cwd)) for key, raw in flags.items()]

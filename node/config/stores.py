@@ -1,25 +1,16 @@
 """The sections `[stores.NAME]` of node.toml: external servers. The mesh needs none of them."""
 
-from collections.abc import Mapping
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 from urllib.parse import urlsplit
 
 import msgspec
 
+from collect_node.plugin.options import about
 from node.config import values as v
 
-_DATABASE = r"[^\s/]+/[^\s/?]+"
-URLS = {
-    "mysql": v.text(rf"(mysql|mariadb)://\S+@{_DATABASE}(\?\S*)?", "a URL like mysql://user@host/database"),
-    "postgresql": v.text(
-        rf"postgres(ql)?://\S+@{_DATABASE}(\?\S*)?", "a URL like postgresql://user@host/database"
-    ),
-    "mongodb": v.text(rf"mongodb(\+srv)?://{_DATABASE}(\?\S*)?", "a URL like mongodb://user@host/database"),
-    "rabbitmq": v.text(r"amqps?://\S+", "a URL like amqp://user@host/vhost"),
-    "redis": v.text(r"rediss?://[^\s/]+(/\d*)?", "a URL like redis://host:6379/0"),
-}
+_DATABASE = r"[^\s/]+/[^\s/?]+(\?\S*)?"
 MIRRORS = ("mysql", "postgresql", "mongodb")
 """The stores that get a copy of the tasks."""
 EXTRAS = {"mysql": ("asyncmy", "sql"), "postgresql": ("asyncpg", "sql"), "rabbitmq": ("aiormq", "amqp")}
@@ -27,12 +18,10 @@ EXTRAS = {"mysql": ("asyncmy", "sql"), "postgresql": ("asyncpg", "sql"), "rabbit
 
 
 class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """`password_file`: holds the password. It is not stored as a mesh secret, because any task could refer to one.
-    `tls`: for SQL databases, as in the plugin `sql`; the other stores set it in the URL.
-    """
+    """How to reach one store. Its password is not a secret of the mesh, because any task could refer to one."""
 
     url: str
-    password_file: Path | None = None
+    password_file: Annotated[Path | None, about("A file with the password."), v.existing_file] = None
     tls: str = "auto"
 
     def password(self) -> str | None:
@@ -55,31 +44,43 @@ def _check_sql_url(url: str) -> None:
         raise ValueError(f"corrected, because it {error}") from None
 
 
-def _url(store: str) -> v.Parser:
-    def parse(raw: Any, base: Path) -> str:
-        url: str = URLS[store](raw, base)
+def _declare_store(store: str, purpose: str, pattern: str, example: str) -> type[StoreConfig]:
+    """Return the struct of a store's section. Its `url` must match `pattern`. Only SQL databases have the key `tls`."""
+    description = f"Optional: {purpose} (docs/stores.md). Give all nodes the same stores."
+    is_sql = store in ("mysql", "postgresql")
+
+    def parse_url(raw: Any, base: Path) -> str:
+        url: str = v.text(pattern, f"a URL like {example}")(raw, base)
         if urlsplit(url).password is not None:
             raise ValueError(f"without the password: put it into the file stores.{store}.password_file")
         if store in EXTRAS and find_spec(EXTRAS[store][0]) is None:
             raise ValueError(f"left out until you run pip install 'collect-node[{EXTRAS[store][1]}]'")
-        if store in ("mysql", "postgresql"):
+        if is_sql:
             _check_sql_url(url)
         return url
 
-    return parse
+    class Section(StoreConfig, frozen=True, kw_only=True):
+        __doc__ = description
+        url: Annotated[str, about("The server, without the password.", example), parse_url]
+
+    class SqlSection(Section, frozen=True, kw_only=True):
+        __doc__ = description
+        tls: Annotated[
+            str,
+            about('"on" always encrypts; "verify" also checks the certificate.'),
+            v.choice("auto", "on", "verify"),
+        ] = "auto"
+
+    return SqlSection if is_sql else Section
 
 
-STORE_KEYS: dict[str, v.Parser] = {
-    **{f"stores.{store}.url": _url(store) for store in URLS},
-    **{f"stores.{store}.password_file": v.existing_file for store in URLS},
-    **{f"stores.{store}.tls": v.choice("auto", "on", "verify") for store in ("mysql", "postgresql")},
-}
-
-
-def stores_of(values: Mapping[str, Any]) -> dict[str, StoreConfig]:
-    """Group `values`, keyed by NAME.key, into one config per store."""
-    sections: dict[str, dict[str, Any]] = {}
-    for key, value in values.items():
-        store, name = key.split(".")
-        sections.setdefault(store, {})[name] = value
-    return {store: StoreConfig(**section) for store, section in sections.items()}
+STORES = {
+    store: _declare_store(store, *details)
+    for store, *details in (
+        ("mysql", "tasks and runs as tables", rf"(mysql|mariadb)://\S+@{_DATABASE}", "mysql://user@host/database"),
+        ("postgresql", "the same tables", rf"postgres(ql)?://\S+@{_DATABASE}", "postgresql://user@host/database"),
+        ("mongodb", "tasks, runs and dead letters", rf"mongodb(\+srv)?://{_DATABASE}", "mongodb://user@host/database"),
+        ("rabbitmq", "tasks from a queue, events to an exchange", r"amqps?://\S+", "amqp://user@host/vhost"),
+        ("redis", "the second level of the cache", r"rediss?://[^\s/]+(/\d*)?", "redis://host:6379/0"),
+    )
+}  # fmt: skip

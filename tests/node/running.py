@@ -16,14 +16,14 @@ import structlog
 from collect_node import Client
 from collect_node.schema.tasks import TERMINAL, Task
 from node.app import App
-from node.config.config import Config, load
-from node.config.sources import FLAGS
+from node.config.config import KEYS, Config, load
 from node.service import Service
 from node.services import SERVICES
 from tests.node.transport.kit import until
 from tests.scenarios.mesh import member_token
 
 T = TypeVar("T")
+FLAGS = {name for name, key in KEYS.items() if key.flag}
 
 
 def local_config(root: Path, name: str, settings: Mapping[str, str] = MappingProxyType({})) -> Config:

@@ -12,7 +12,7 @@ from collect_node.schema.spec import NAME
 from node.api.context import get_caller
 from node.calls import find_handlers
 from node.clock import boottime
-from node.config.tenants import TENANTS
+from node.config.setting import TENANTS
 from node.problems import refuse
 from node.service import Host, Metric, Service
 from node.services.tenants.tenants import Tenants

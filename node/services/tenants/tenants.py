@@ -15,7 +15,7 @@ from node.api.request import (
     read_body,
 )
 from node.api.route import delete, get, patch, post
-from node.config.tenants import TENANTS
+from node.config.setting import TENANTS
 from node.problems import invalid, refuse
 from node.service import Host
 from node.services.tenants.usage import Usage

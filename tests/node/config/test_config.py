@@ -3,6 +3,7 @@
 import os
 import pwd
 import random
+import re
 from pathlib import Path
 from typing import Any
 
@@ -272,11 +273,29 @@ def test_ports_that_do_not_overlap_are_taken(tmp_path: Path, http: str, mesh: st
 def test_example_changes_no_default_and_names_every_key(tmp_path: Path) -> None:
     file = write(tmp_path, example_text())
     example, plain = load(file, {}, {}, cwd=tmp_path), load(None, {}, {}, cwd=tmp_path / "..")
-    for section in ("node", "http", "mesh", "gossip", "state", "resources", "network", "log"):
+    for section in (
+        "node",
+        "http",
+        "mesh",
+        "gossip",
+        "state",
+        "encryption",
+        "backup",
+        "resources",
+        "network",
+        "log",
+    ):
         assert getattr(example, section) == getattr(plain, section)
         for key in getattr(plain, section).__struct_fields__:
             assert f"\n{key} = " in example_text() or f"\n# {key} = " in example_text(), (section, key)
 
 
-def test_example_at_the_top_is_the_one_in_the_package() -> None:
-    assert (REPOSITORY / "node.example.toml").read_text() == example_text()
+def test_example_at_the_top_is_generated() -> None:
+    assert (REPOSITORY / "node.example.toml").read_text() == example_text(), "run `make docs`"
+
+
+def test_commented_examples_are_valid(tmp_path: Path) -> None:
+    text = re.sub(r"^# (?=\[[a-z.]+\]$|[\w-]+ = \S)", "", example_text(), flags=re.MULTILINE)
+    config = load(write(tmp_path, text.replace("/srv/collect", ".")), {}, {}, cwd=tmp_path)
+    assert (config.node.name, set(config.exec.programs)) == ("collector-1", {"orders", "tap-mysql"})
+    assert set(config.stores) == {"mysql", "postgresql", "mongodb", "rabbitmq", "redis"}
