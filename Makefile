@@ -178,6 +178,7 @@ upgrade-test install-test: %-test: $(VENV)/ready
 
 dist: $(VENV)/ready
 	$(BIN)/python -m build --no-isolation
+	$(BIN)/python -m build --no-isolation --wheel --outdir dist collect_node
 	cd dist && sha256sum *.whl *.tar.gz | tee SHA256SUMS
 
 bench-tenants: $(VENV)/ready

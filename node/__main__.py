@@ -8,7 +8,6 @@ import signal
 import socket
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 
 from node.cli.node_flags import JOIN, Flags, join_token, parse, run_setup, without_token
 from node.config.config import Config, ConfigError, load
@@ -101,7 +100,6 @@ async def _serve(config: Config, token: str | None, *, salvage: bool) -> int:
     from node.app import NO_FILES, App
     from node.tuning import freeze_loaded
 
-    _check_packages()
     app = App(config, join=token, salvage=salvage)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -147,24 +145,6 @@ def stop_signals() -> list[signal.Signals]:
     """
     hangup = [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]
     return [signal.SIGTERM, signal.SIGINT, *hangup]
-
-
-def _check_packages() -> None:
-    """Raise CannotStart unless all six packages come from one installation: PyPI has others with the same names."""
-    import gossip
-    import node
-    import plugins
-    import sharding
-    import state
-    import tui
-    from node.files import CannotStart
-
-    places = {str(Path(str(p.__file__)).parent.parent) for p in (node, gossip, sharding, plugins, state, tui)}
-    if len(places) > 1:
-        raise CannotStart(
-            f"the packages of collect-node come from several places ({', '.join(sorted(places))}): another "
-            "project has a package of the same name; install collect-node into its own environment"
-        )
 
 
 def set_logging(config: Config) -> None:

@@ -110,60 +110,81 @@ class App:
             raise
 
     async def _start(self, life: AsyncExitStack) -> Start:
+        """Start the parts in order. `life` stops them in the reverse order."""
         config = self.config
-        data = DataDirectory(config.node.data_dir)
-        life.callback(data.close)
-        encrypted = config.http.tls_cert is not None
-        check_exposure(str(config.http.bind), tls=encrypted, insecure=config.http.insecure)
-        start = await self._found_or_join(data)
-        keys, roster = load_keys(data.path), Roster.load(data.path / ROSTER_FILE)
-        boot = next_boot(data.path, boot_floor(time.time()))
-        self.me, self.roster = keys.id, roster
-        registry, rules = Registry.installed(), NetworkRules(**msgspec.structs.asdict(config.network))
-        roots = roots_of(config)
-        self.access, revisions = _load(AccessTokens, data.path), _load(Revisions, data.path)
-        commons = {kind: _load(kind, data.path) for service in self._services for kind in service.commons}
-
-        secrets, storage = _open_data(config, salvage=self._salvage)
-        self.core = _new_core(config, keys.id, boot, registry, storage, founded=start.founded)
-        self.core.table.mesh_id = start.cluster.mesh_id
-        self.events = EventStream()
-        self.driver = CoreDriver(
-            self.core, storage, _pace(config), send=self._send, on_notice=self._on_notice
+        self._data = DataDirectory(config.node.data_dir)
+        life.callback(self._data.close)
+        check_exposure(
+            str(config.http.bind), tls=config.http.tls_cert is not None, insecure=config.http.insecure
         )
-        self.driver.load(data.path)
-        data.used_by(self.version, upgraded=False)
-        raise_boot(data.path, boot - 1)  # only now: a start that is refused for a damaged log changes nothing
-
+        start = await self._found_or_join(self._data)
+        self._registry, self._roots = Registry.installed(), roots_of(config)
+        self._rules = NetworkRules(**msgspec.structs.asdict(config.network))
+        self._open_storage(start)
         web = await bind_http(config.http)
         life.push_async_callback(web.server.stop)
         self.url = web.url
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        life.callback(context.destroy, linger=0)
-        self._gate = ZapHandler(context, roster)
+        self._open_sockets(life)
+        runner = await self._start_runner(life)
+        await self._join_mesh(life, start)
+        await self._open(life, self._build_host(start, runner), web)
+        self._discover(start)
+        return start
+
+    # ---- parts
+
+    def _open_storage(self, start: Start) -> None:
+        """Load the identity, the shared records and the state of all tasks from the data directory."""
+        config, folder = self.config, self._data.path
+        self._keys, self.roster = load_keys(folder), Roster.load(folder / ROSTER_FILE)
+        self.me, self._boot = self._keys.id, next_boot(folder, boot_floor(time.time()))
+        self.access, self._revisions = _load(AccessTokens, folder), _load(Revisions, folder)
+        self._commons = {kind: _load(kind, folder) for service in self._services for kind in service.commons}
+        self._secrets, self._storage = _open_data(config, salvage=self._salvage)
+        self.core = _new_core(
+            config, self.me, self._boot, self._registry, self._storage, founded=start.founded
+        )
+        self.core.table.mesh_id = start.cluster.mesh_id
+        self.events = EventStream()
+        self.driver = CoreDriver(
+            self.core, self._storage, _pace(config), send=self._send, on_notice=self._on_notice
+        )
+        self.driver.load(folder)
+        self._data.used_by(self.version, upgraded=False)
+        raise_boot(
+            folder, self._boot - 1
+        )  # only now: a start that is refused for a damaged log changes nothing
+
+    def _open_sockets(self, life: AsyncExitStack) -> None:
+        """Bind the port for bulk data, and admit only members of the roster to it."""
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        life.callback(self._context.destroy, linger=0)
+        self._gate = ZapHandler(self._context, self.roster)
         self._gate.start()
         life.callback(self._gate.stop)
         self._plane = Plane(
-            context,
-            bind=shifted(str(config.mesh.bind), 1),
-            keys=keys,
-            roster=roster,
+            self._context,
+            bind=shifted(str(self.config.mesh.bind), 1),
+            keys=self._keys,
+            roster=self.roster,
             max_message=BULK_MESSAGE,
             hwm=BULK_HWM * 8,
         )
         life.callback(self._plane.close)
-        locks = Locks(self.core, self.driver)
+
+    async def _start_runner(self, life: AsyncExitStack) -> Runner:
+        """Start the workers, then the core that gives them jobs, then the delivery of messages to the core."""
         runner = Runner(
-            registry=registry,
-            roots=roots,
-            secrets=secrets,
-            network=rules,
+            registry=self._registry,
+            roots=self._roots,
+            secrets=self._secrets,
+            network=self._rules,
             on_report=self.driver.reported,
             log=log.info,
             policy_of=self.quotas.policy_of,
-            workers=config.resources.workers,
-            worker_memory=config.resources.worker_memory,
-            programs=programs_of(config),
+            workers=self.config.resources.workers,
+            worker_memory=self.config.resources.worker_memory,
+            programs=programs_of(self.config),
             ask=self.driver.rpc.call_here,
         )
         await runner.start()
@@ -171,29 +192,32 @@ class App:
         self.driver.start(runner)
         life.push_async_callback(self.driver.close)
         self._plane.start(self.driver.received)
+        return runner
 
+    async def _join_mesh(self, life: AsyncExitStack, start: Start) -> None:
+        """Start the membership protocol, which tells the other nodes about this node and its health."""
         self.health = NodeHealth(
-            config,
+            self.config,
             self.version,
-            web.url,
-            registry=registry,
-            roots=roots,
-            secrets=secrets,
+            self.url,
+            registry=self._registry,
+            roots=self._roots,
+            secrets=self._secrets,
             driver=self.driver,
-            data=data,
-            members=lambda: len(roster.entries()),
+            data=self._data,
+            members=lambda: len(self.roster.entries()),
         )
-        self.stop_conditions = StopConditions(self.core, data.path)
-        ring = KeyRing(start.cluster, data.path)
+        self.stop_conditions = StopConditions(self.core, self._data.path)
+        self._ring = KeyRing(start.cluster, self._data.path)
         self.membership = Membership(
-            context,
+            self._context,
             Identity.load(
-                data.path,
-                keys=keys,
-                boot=boot,
-                ring=ring,
-                roster=roster,
-                commons=(revisions, self.access, *commons.values()),
+                self._data.path,
+                keys=self._keys,
+                boot=self._boot,
+                ring=self._ring,
+                roster=self.roster,
+                commons=(self._revisions, self.access, *self._commons.values()),
             ),
             self._membership_settings(),
             on_change=self._member_changed,
@@ -202,30 +226,32 @@ class App:
         life.push_async_callback(self.membership.stop)
         await self.membership.start()
         self.driver.members(self.membership.snapshot())
-        self.seeds = Seeds(config.mesh.seeds, rng=random.Random(chance.randbits(64)))
+        self.seeds = Seeds(self.config.mesh.seeds, rng=random.Random(chance.randbits(64)))
         self._check_surroundings(start)
 
-        host = Host(
-            config=config,
-            settings=MeshSettings(self.me, revisions, self.membership),
+    def _build_host(self, start: Start, runner: Runner) -> Host:
+        """Collect the parts that the services may use."""
+        return Host(
+            config=self.config,
+            settings=MeshSettings(self.me, self._revisions, self.membership),
             version=self.version,
             mesh_id=start.cluster.mesh_id,
-            data=data.path,
+            data=self._data.path,
             core=self.core,
             driver=self.driver,
-            counts=TaskCounts(self.core, storage.batches.archive.counts),
+            counts=TaskCounts(self.core, self._storage.batches.archive.counts),
             membership=self.membership,
-            roster=roster,
-            ring=ring,
+            roster=self.roster,
+            ring=self._ring,
             health=self.health,
             events=self.events,
-            locks=locks,
-            registry=registry,
-            roots=roots,
-            secrets=secrets,
+            locks=Locks(self.core, self.driver),
+            registry=self._registry,
+            roots=self._roots,
+            secrets=self._secrets,
             access=self.access,
-            commons=commons,
-            rules=rules,
+            commons=self._commons,
+            rules=self._rules,
             quotas=self.quotas,
             refused=self._refused,
             notices=self._notices,
@@ -233,11 +259,6 @@ class App:
             plugin_counts=runner.metrics,
             memory=runner.memory,
         )
-        await self._open(life, host, web)
-        self._discover(start)
-        return start
-
-    # ---- parts
 
     async def _open(self, life: AsyncExitStack, host: Host, web: Web) -> None:
         """Start answering requests, and start the background tasks."""

@@ -188,11 +188,11 @@ def test_only_the_document_knows_the_crdt_library() -> None:
 
 
 def test_the_tui_speaks_http_only() -> None:
-    """The node imports it in one place: to check that the packages are its own. A command starts it."""
+    """The node does not import it. A command starts it as a process of its own."""
     users = {
         label(p) for p in sources(ROOT / "node") if any(below(module, ("tui",)) for module, _ in imports(p))
     }
-    assert users <= {"node/__main__.py", "node/cli/mesh.py"}
+    assert not users
 
 
 def test_the_plugin_example_needs_the_api_only() -> None:

@@ -1,4 +1,4 @@
-"""`make check`, last part: the wheel in an empty environment, at work from a folder that is not the source's."""
+"""`make check`, last part: both wheels in empty environments, at work from a folder that is not the source's."""
 
 import json
 import os
@@ -14,6 +14,25 @@ from urllib.request import urlopen
 SOURCE = Path(__file__).resolve().parent.parent
 PACKAGES = {"collect_node", "gossip", "node", "plugins", "sharding", "state", "tui"}
 ROWS = 500
+OWN_PLUGIN = """
+from plugins.transforms.fields import FieldsTransform
+
+class Own(FieldsTransform):
+    pass
+"""
+USE_CLIENT = """
+import asyncio, importlib, importlib.util, pkgutil, sys
+import collect_node, collect_node.plugin.testing
+
+async def main():
+    async with collect_node.Client(sys.argv[1]) as client:
+        print(*[task.state async for task in client.iter_tasks()])
+
+assert importlib.util.find_spec("node") is None
+for module in pkgutil.walk_packages(collect_node.__path__, "collect_node."):
+    importlib.import_module(module.name)
+asyncio.run(main())
+"""
 
 
 def say(text: str) -> None:
@@ -25,12 +44,12 @@ def bare() -> dict[str, str]:
     return {k: v for k, v in os.environ.items() if not k.startswith(("PYTHON", "VIRTUAL_ENV", "COLLECT_"))}
 
 
-def run(*command: str | Path, cwd: Path) -> str:
+def run(*command: str | Path, cwd: Path, **variables: str) -> str:
     """Standard output of a command that has to succeed within five minutes."""
     done = subprocess.run(
         [str(part) for part in command],
         cwd=cwd,
-        env=bare(),
+        env=bare() | variables,
         capture_output=True,
         text=True,
         timeout=300,
@@ -65,6 +84,20 @@ def build(folder: Path) -> Path:
     return wheel
 
 
+def build_small(folder: Path, full: Path) -> Path:
+    """Build `collect-node-client`. It must have exactly the files of `collect_node` in the full wheel."""
+    build = ("-m", "build", "--wheel", "--no-isolation", "--outdir", folder)
+    run(sys.executable, *build, SOURCE / "collect_node", cwd=folder)
+    (wheel,) = folder.glob("*.whl")
+    with zipfile.ZipFile(wheel) as small_archive, zipfile.ZipFile(full) as full_archive:
+        names = {name for name in small_archive.namelist() if ".dist-info" not in name}
+        expected = {name for name in full_archive.namelist() if name.startswith("collect_node/")}
+    assert names == expected, f"the wheels differ in {sorted(names ^ expected)}"
+    assert wheel.name.split("-")[1] == full.name.split("-")[1], "the wheels have different versions"
+    say(f"{wheel.name}: {len(names)} files, {wheel.stat().st_size:,} bytes")
+    return wheel
+
+
 def install(wheel: Path, folder: Path) -> Path:
     """The folder with the commands."""
     run(sys.executable, "-m", "venv", folder / "venv", cwd=folder)
@@ -82,21 +115,38 @@ def check_commands(commands: Path, work: Path) -> None:
     say(f"collect --help; collect-node --version: {version}")
 
 
-def collect(commands: Path, work: Path) -> None:
-    """A node, a task, its rows."""
+def write_user_code(folder: Path) -> None:
+    """Write modules with the names of the internal packages, and a transform `own` that must still be found."""
+    for name in ("plugins/__init__.py", "gossip/__init__.py", "node.py", "sharding.py", "state.py", "tui.py"):
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(f"raise SystemExit('the foreign {name} was imported')")
+    (folder / "own.py").write_text(OWN_PLUGIN)
+    (metadata := folder / "own-1.dist-info").mkdir()
+    (metadata / "METADATA").write_text("Name: own\nVersion: 1\n")
+    (metadata / "entry_points.txt").write_text("[collect_node.transforms]\nown = own:Own\n")
+
+
+def collect(commands: Path, work: Path, client_python: Path | None = None) -> None:
+    """Run a task on a node, with a user's code in the current folder and on PYTHONPATH."""
+    write_user_code(work)
+    user = {"PYTHONPATH": str(work)}
     (work / "in.csv").write_text("id,word\n" + "".join(f"{i},w{i}\n" for i in range(ROWS)), encoding="utf-8")
     task = {"source": {"plugin": "csv", "path": "in.csv"}, "sink": {"plugin": "jsonl", "path": "rows"}}
-    (work / "task.json").write_text(json.dumps(task), encoding="utf-8")
+    transform = [{"plugin": "own", "drop": ["word"]}]
+    (work / "task.json").write_text(json.dumps({**task, "transform": transform}), encoding="utf-8")
     log = work / "node.log"
     flags = ["--name", "wheel", "--data-dir", "data", "--http", "127.0.0.1:0", "--mesh", "127.0.0.1:0"]
     with log.open("wb") as out:
         node = subprocess.Popen(
             [str(commands / "collect-node"), *flags, "--profile", "local", "--no-mdns"],
-            cwd=work, env=bare(), stdout=out, stderr=out,
+            cwd=work, env=bare() | user, stdout=out, stderr=out,
         )  # fmt: skip
     try:
         url = address(node, log)
-        run(commands / "collect", "submit", "--wait", "--url", url, "task.json", cwd=work)
+        run(commands / "collect", "submit", "--wait", "--url", url, "task.json", cwd=work, **user)
+        assert "1/1 nodes" in run(commands / "collect", "top", "--once", "--url", url, cwd=work, **user)
+        if client_python:
+            assert run(client_python, "-I", "-c", USE_CLIENT, url, cwd=work) == "succeeded\n"
         for path, part in (("/", "/page/app.js"), ("/page/app.js", "import")):
             with urlopen(url + path) as page:
                 assert part in page.read().decode(), f"{path} of the web page is not as in the source"
@@ -111,6 +161,7 @@ def collect(commands: Path, work: Path) -> None:
     ]
     got = sorted(int(json.loads(line)["id"]) for line in lines)
     assert got == list(range(ROWS)), f"{len(got)} rows published, {ROWS} are in the source"
+    assert "word" not in lines[0], "the user's transform did not run"
     say(f"{ROWS} rows collected by the installed node, which then stopped in order")
 
 
@@ -129,9 +180,12 @@ def main() -> int:
         work = folder / "elsewhere"
         work.mkdir()
         try:
-            commands = install(build(folder), folder)
+            full = build(folder)
+            commands = install(full, folder)
+            (small := folder / "small").mkdir()
+            client_python = install(build_small(small, full), small) / "python"
             check_commands(commands, work)
-            collect(commands, work)
+            collect(commands, work, client_python)
         except AssertionError as error:
             say(f"FAILED: {error}")
             return 1

@@ -77,7 +77,9 @@ def top(
     environ = {**os.environ, "COLLECT_MESHES": json.dumps(meshes)}
     flags = [flag for flag, wanted in (("--readonly", readonly), ("--once", once)) if wanted]
     sys.stdout.flush()
-    os.execve(sys.executable, [sys.executable, "-P", "-m", "tui", *flags], environ)  # noqa: S606  (the live view replaces this process, so the command line need not import it)
+    # The live view replaces this process, so the command line need not import it.
+    command = [sys.executable, "-P", "-m", "collect_node.launcher", "tui.__main__", *flags]
+    os.execve(sys.executable, command, environ)  # noqa: S606
 
 
 def node_row(node: Node) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The main program of a worker process: `python -m node.execution.worker FD PARENT`.
+"""The main program of a worker process: `python -m collect_node.launcher node.execution.worker FD PARENT`.
 
 A worker runs jobs until its socket closes or its node dies. It has the node's plugins and folders, but no
 keys, no ledger and no HTTP API.
@@ -231,7 +231,3 @@ def main() -> None:
     end = socket.socket(fileno=descriptor)
     end.setblocking(False)
     uvloop.run(serve(end))
-
-
-if __name__ == "__main__":
-    main()

@@ -274,7 +274,8 @@ class Worker(asyncio.Protocol):
 
 def _spawn(end: socket.socket) -> subprocess.Popen[bytes]:
     """Start a worker. It shares our stderr. What plugins print to stdout is dropped."""
-    command = [sys.executable, "-P", "-m", "node.execution.worker", str(end.fileno()), str(os.getpid())]
+    launcher = [sys.executable, "-P", "-m", "collect_node.launcher"]
+    command = [*launcher, "node.execution.worker", str(end.fileno()), str(os.getpid())]
     return subprocess.Popen(  # noqa: S603 -- our own interpreter and module
         command, pass_fds=(end.fileno(),), stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL
     )

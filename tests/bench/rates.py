@@ -21,7 +21,7 @@ import psutil
 from aiohttp import ClientSession
 
 from collect_node import Client
-from examples.nodes import COMMAND, FACTS, join_token
+from examples.nodes import FACTS, join_token
 from node.cli.bench import ended, line
 from node.runtime.health import GIVES_UP
 from sharding.slots import SLOTS
@@ -75,7 +75,7 @@ def _start(
     ports = ["--http", "127.0.0.1:0", "--mesh", "127.0.0.1:0"]
     with log.open("wb") as out:
         process = psutil.Popen(
-            [str(COMMAND), *flags, *ports, *more],
+            [sys.executable, "-m", "node", *flags, *ports, *more],  # the launcher would ignore `code`
             cwd=folder / "work",
             stdout=out,
             stderr=out,

@@ -1,0 +1,28 @@
+"""The example of docs/client.md works, and the page names only methods that exist."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from collect_node import Client
+from tests.docs.blocks import DOCS, blocks
+from tests.node.running import RunningNode, node
+
+__all__ = ["node"]
+PAGE = DOCS / "client.md"
+
+
+def test_the_example_collects_a_file(node: RunningNode, tmp_path: Path) -> None:
+    (node.root / "sales.csv").write_text("id\n1\n2\n3\n")
+    (example,) = blocks(PAGE, "python")
+    environ = {**os.environ, "COLLECT_URL": node.url}
+    output = subprocess.check_output([sys.executable, "-c", example], cwd=tmp_path, env=environ, timeout=60)
+    assert output.decode().splitlines() == ["succeeded 3", "422 /priority"]
+
+
+def test_the_listed_methods_exist() -> None:
+    names = re.findall(r"`([a-z_]+)`", PAGE.read_text().partition("## All methods")[2])
+    assert names
+    assert [name for name in names if not hasattr(Client, name)] == []
