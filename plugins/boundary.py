@@ -120,7 +120,7 @@ def find_future_limit(now: float) -> str:
 
 def equal_to(value: Any) -> Callable[[Any], bool]:
     """Return a test for the values that are equal to a cursor value, however they are spelled."""
-    at_least, above = ordering.after(value, inclusive=True), ordering.after(value)
+    at_least, above = ordering.build_cursor_filter(value, inclusive=True), ordering.build_cursor_filter(value)
     return lambda other: at_least(other) and not above(other)
 
 
@@ -128,14 +128,14 @@ def plan_boundary(since: Since, bound: Any, rows: BoundaryRows, last: Note) -> B
     """Decide which rows a run collects by their keys. `bound`: its upper bound. `last`: the previous run's note."""
     note = Note(bound, rows.at_bound.pack(), rows.odd.pack(), rows.at_bound.count, rows.odd.count)
     groups, unidentified = [], 0
-    cursor, previous = ordering.parse(since.value), ordering.parse(last.value)
-    if note.ties and ordering.after(since.value, inclusive=since.inclusive)(bound):
+    cursor, previous = ordering.to_sort_key(since.value), ordering.to_sort_key(last.value)
+    if note.ties and ordering.build_cursor_filter(since.value, inclusive=since.inclusive)(bound):
         groups.append(Group(bound, note.ties))
     if not since.inclusive and cursor and previous and previous[0] == cursor[0] and previous <= cursor:
         collected, count = (last.ties, last.tie_count) if previous == cursor else ([], 0)
         unidentified += _count_unidentified(rows.at_cursor, collected, count)
         if collected is not None:
-            noted = note.ties if ordering.parse(bound) == cursor else None
+            noted = note.ties if ordering.to_sort_key(bound) == cursor else None
             groups += _group_new_rows(since.value, rows.at_cursor, collected, noted)
     if note.odd:
         unidentified += _count_unidentified(rows.odd, last.odd or [], last.odd_count)

@@ -13,7 +13,7 @@ from datetime import date
 from typing import Any, NamedTuple
 
 from collect_node.plugin.options import InvalidOption
-from collect_node.plugin.ordering import INSTANT, NUMBER, STRING, Key, is_mark, parse
+from collect_node.plugin.ordering import INSTANT, NUMBER, STRING, SortKey, is_null_marker, to_sort_key
 
 COMMA, POINT = "1.234,5", "1,234.5"
 EPOCHS = {"epoch": 10**9, "epoch_ms": 10**6, "epoch_us": 10**3, "epoch_ns": 1}
@@ -59,10 +59,10 @@ class Layout(NamedTuple):
     """How the values of a field are written. `name`: its name in a task. `read`: the sort key of a value, or None."""
 
     name: str
-    read: Callable[[Any], Key | None]
+    read: Callable[[Any], SortKey | None]
 
 
-STANDARD = Layout("", parse)
+STANDARD = Layout("", to_sort_key)
 """RFC 3339 instants and plain numbers."""
 
 
@@ -110,13 +110,13 @@ def recognise(values: Iterable[Any], domain: int | None) -> Layout | None:
     sample = _sample(values)
     if domain in (NUMBER, INSTANT):
         return _best(sample, domain, (COMMA, POINT) if domain == NUMBER else (*DATES, *EPOCHS))
-    if 2 * sum(parse(value) == (STRING, value) for value in sample) <= len(sample):
+    if 2 * sum(to_sort_key(value) == (STRING, value) for value in sample) <= len(sample):
         return None
     return _best(sample, INSTANT, DATES) or _best(sample, NUMBER, (COMMA, POINT))
 
 
 def _best(sample: Sequence[Any], domain: int, names: Sequence[str]) -> Layout | None:
-    plain = sum((key := parse(value)) is not None and key[0] == domain for value in sample)
+    plain = sum((key := to_sort_key(value)) is not None and key[0] == domain for value in sample)
     scores = {name: sum(_read(name, value) for value in sample) for name in names}
     best = max(scores.values())
     if best <= plain or 2 * best <= len(sample):
@@ -130,7 +130,7 @@ def _best(sample: Sequence[Any], domain: int, names: Sequence[str]) -> Layout | 
 def _sample(values: Iterable[Any]) -> list[Any]:
     found: dict[Any, None] = {}
     for value in values:
-        if isinstance(value, int | float) or (isinstance(value, str) and not is_mark(value)):
+        if isinstance(value, int | float) or (isinstance(value, str) and not is_null_marker(value)):
             found[value] = None
         if len(found) == _SAMPLE:
             break
@@ -162,7 +162,7 @@ def _translate_layout(name: str) -> str:
     return text + groups if "H" in seen else text + _TIME
 
 
-def _instant(value: Any, *, pattern: re.Pattern[str]) -> Key | None:
+def _instant(value: Any, *, pattern: re.Pattern[str]) -> SortKey | None:
     match = pattern.fullmatch(value.strip()) if isinstance(value, str) else None
     if match is None:
         return None
@@ -200,17 +200,17 @@ def _offset(zone: str) -> int:
     return (int(digits[:2]) * 60 + int(digits[2:])) * (-60 if zone[0] == "-" else 60)
 
 
-def _since_epoch(value: Any, *, unit: int) -> Key | None:
+def _since_epoch(value: Any, *, unit: int) -> SortKey | None:
     """Accepts only times from 1973 to 2286 in this unit, so that a sample reveals its unit."""
-    key = parse(value)
+    key = to_sort_key(value)
     if key is None or key[0] != NUMBER or not 10**17 <= key[1] * unit < 10**19:
         return None
     return (INSTANT, int(key[1] * unit))
 
 
-def _number(value: Any, *, pattern: re.Pattern[str]) -> Key | None:
+def _number(value: Any, *, pattern: re.Pattern[str]) -> SortKey | None:
     if not isinstance(value, str):
-        return parse(value)
+        return to_sort_key(value)
     text = value.strip()
     if not pattern.fullmatch(text):
         return None

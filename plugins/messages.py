@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from collect_node.plugin import Record, Rejected
-from collect_node.plugin.exact_json import are_many, exact
+from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
 
 Format = Annotated[
@@ -13,7 +13,7 @@ Format = Annotated[
     about("`json`: a message is a JSON object. `text`: the record has one field, `text`.", "text"),
 ]
 _decode = msgspec.json.Decoder(Record).decode
-_decode_exactly = msgspec.json.Decoder(Record, float_hook=exact).decode
+_decode_exactly = msgspec.json.Decoder(Record, float_hook=parse_exact_number).decode
 
 
 def read(body: bytes, form: str) -> Record | Rejected:
@@ -21,6 +21,6 @@ def read(body: bytes, form: str) -> Record | Rejected:
     try:
         if form == "text":
             return {"text": body.decode()}
-        return _decode_exactly(body) if are_many(body) else _decode(body)
+        return _decode_exactly(body) if has_long_numbers(body) else _decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         return Rejected(raw=body.decode(errors="replace"), reason=f"no {form}: {error}")

@@ -5,8 +5,8 @@ Valid options need one `msgspec.convert`. Only if that fails are the fields chec
 sees every error.
 
 Secrets. A field of type `Secret` accepts only `{secret = NAME}`; `MaybeSecret` accepts plain text as well. Both are a
-`str` for the plugin. `decode` leaves the secret's name in the field. `resolve` puts its value there and is called only
-where the plugin runs.
+`str` for the plugin. `decode_options` leaves the secret's name in the field. `resolve_options` puts its value there and
+is called only where the plugin runs.
 """
 
 import difflib
@@ -19,22 +19,22 @@ from typing import Any, TypeVar, get_args, get_origin
 import msgspec
 
 from collect_node.plugin import CollectError, InvalidOption, Plugin, Retryable
-from collect_node.plugin.hosts import InvalidHost, is_allowed, parse_hosts, walk_options
+from collect_node.plugin.hosts import InvalidHost, is_allowed_host, parse_hosts, walk_options
 from collect_node.plugin.options import OptionProblem
 from plugins.option_renames import has_renames, to_current_spelling
 
-Options = TypeVar("Options", bound=msgspec.Struct)
-Path = tuple[str, ...]
+OptionsT = TypeVar("OptionsT", bound=msgspec.Struct)
+OptionPath = tuple[str, ...]
 
 MASK = "***"
 MAX_ERRORS = 100
 """Errors reported for one table of options. More would not help the user and take long to find."""
 _PASSWORD_OPTION = re.compile(r"(?<=password=)[^&]*|(?<=properties=)[^&]*", re.IGNORECASE)
 """Credentials in the query of a driver's URL."""
-ANY = "*"
+ANY_ITEM = "*"
 """Stands in a path for every item of a list or every value of a table."""
 
-_NAMED = {
+_SECRET_SCHEMA = {
     "type": "object",
     "properties": {"secret": {"type": "string"}},
     "required": ["secret"],
@@ -45,7 +45,7 @@ _ROUTING_HEADER = re.compile(
     re.IGNORECASE,
 )
 """Headers by which a proxy or CDN chooses the site that gets a request."""
-REMEDY = (
+HOST_REMEDY = (
     "correct the task, or store the secret again with `collect secrets set` and name this host with --host"
 )
 
@@ -60,93 +60,97 @@ class OptionErrors(CollectError):
         self.problems = problems
 
 
-def nearest(name: str, known: Iterable[str]) -> str | None:
-    """The known name most similar to `name`, or None if none is similar."""
+def find_nearest_name(name: str, known: Iterable[str]) -> str | None:
+    """Return the known name that is most similar to `name`, or None if none is similar."""
     return next(iter(difflib.get_close_matches(name, sorted(known), n=1)), None)
 
 
-def decode(kind: type[Options], data: Mapping[str, Any]) -> Options:
-    """The options, with secrets as names. Raises OptionErrors with all errors."""
-    return _convert(kind, data, lambda name: name)
+def decode_options(kind: type[OptionsT], data: Mapping[str, Any]) -> OptionsT:
+    """Decode the options, with the names of secrets in place of their values. Raises OptionErrors with all errors."""
+    return _convert_options(kind, data, lambda name: name)
 
 
-def converter(kind: type[Options]) -> Callable[[Mapping[str, Any]], Options]:
-    """A faster `decode` for many tables. It may raise msgspec.ValidationError, which explains nothing."""
-    if _secret_paths(kind) or has_renames(kind):
-        return functools.partial(decode, kind)
+def build_converter(kind: type[OptionsT]) -> Callable[[Mapping[str, Any]], OptionsT]:
+    """Return a faster `decode_options` for many tables. Its msgspec.ValidationError explains nothing."""
+    if _list_secret_paths(kind) or has_renames(kind):
+        return functools.partial(decode_options, kind)
     return functools.partial(msgspec.convert, type=kind)
 
 
-def secrets(kind: type[msgspec.Struct], data: Mapping[str, Any]) -> list[str]:
-    """The names of the secrets that the options use, sorted and unique. The options may be invalid."""
+def list_secrets(kind: type[msgspec.Struct], data: Mapping[str, Any]) -> list[str]:
+    """List the names of the secrets that the options use, sorted and unique. The options may be invalid."""
     names: dict[str, None] = {}
 
-    def note(name: str) -> str:
+    def record_name(name: str) -> str:
         names[name] = None
         return name
 
-    _substituted(kind, data, note)
+    _substitute_secrets(kind, data, record_name)
     return sorted(names)
 
 
-def resolve(kind: type[Options], data: Mapping[str, Any], lookup: Callable[[str], str | None]) -> Options:
-    """The options, with secrets as values. Raises OptionErrors.
+def resolve_options(
+    kind: type[OptionsT], data: Mapping[str, Any], lookup: Callable[[str], str | None]
+) -> OptionsT:
+    """Decode the options, with the values of secrets. Raises OptionErrors.
 
     `lookup` returns the value of a secret on this node. If it returns None, Retryable is raised.
     """
 
-    def value(name: str) -> str:
-        found = lookup(name)
-        if found is None:
+    def look_up_secret(name: str) -> str:
+        secret = lookup(name)
+        if secret is None:
             raise Retryable(f"this node has no value for the secret {name!r}; store it there", code="secret")
-        return found
+        return secret
 
-    return _convert(kind, data, value)
+    return _convert_options(kind, data, look_up_secret)
 
 
-def schema(kind: type[msgspec.Struct]) -> dict[str, Any]:
-    """The JSON Schema (2020-12) of the options, self-contained. A secret is the object `{"secret": NAME}`."""
+def build_schema(kind: type[msgspec.Struct]) -> dict[str, Any]:
+    """Return the JSON Schema (2020-12) of the options, self-contained. A secret is the object `{"secret": NAME}`."""
     (top,), parts = msgspec.json.schema_components([kind], ref_template="#/$defs/{name}")
     own = parts.pop(str(top["$ref"]).rpartition("/")[2])
-    whole: dict[str, Any] = _with_secrets({**own, "$defs": parts} if parts else own)
+    whole: dict[str, Any] = _declare_secrets({**own, "$defs": parts} if parts else own)
     return whole
 
 
-def _with_secrets(node: Any) -> Any:
+def _declare_secrets(node: Any) -> Any:
     """Replace the string that msgspec declares for a secret by the object that a task file holds."""
     if isinstance(node, list):
-        return [_with_secrets(item) for item in node]
+        return [_declare_secrets(item) for item in node]
     if not isinstance(node, dict):
         return node
     if "x-secret" in node:
-        about_it = {key: value for key, value in node.items() if key not in ("type", "x-secret")}
+        annotations = {key: value for key, value in node.items() if key not in ("type", "x-secret")}
         if node["x-secret"] is None:
-            return about_it
-        return about_it | (_NAMED if node["x-secret"] else {"anyOf": [{"type": "string"}, _NAMED]})
-    return {key: _with_secrets(value) for key, value in node.items()}
+            return annotations
+        return annotations | (
+            _SECRET_SCHEMA if node["x-secret"] else {"anyOf": [{"type": "string"}, _SECRET_SCHEMA]}
+        )
+    return {key: _declare_secrets(value) for key, value in node.items()}
 
 
-def _convert(kind: type[Options], data: Mapping[str, Any], secret: Callable[[str], str]) -> Options:
-    plain, problems = _substituted(kind, data, secret)
+def _convert_options(kind: type[OptionsT], data: Mapping[str, Any], secret: Callable[[str], str]) -> OptionsT:
+    plain, problems = _substitute_secrets(kind, data, secret)
     try:
         options = msgspec.convert(plain, kind)
     except msgspec.ValidationError as error:
-        found = itertools.chain(problems, _problems(kind, plain, "", error))
-        raise OptionErrors(list(itertools.islice(found, MAX_ERRORS))) from None
+        all_problems = itertools.chain(problems, _find_struct_problems(kind, plain, "", error))
+        raise OptionErrors(list(itertools.islice(all_problems, MAX_ERRORS))) from None
     if problems:
         raise OptionErrors(problems[:MAX_ERRORS])
     return options
 
 
 @functools.lru_cache(maxsize=256)
-def _secret_paths(kind: Any) -> tuple[tuple[Path, bool | None], ...]:
-    """The paths of the secrets in a type, each with a flag. True: plain text is refused there. None: secrets may appear
-    at any depth below the path.
+def _list_secret_paths(kind: Any) -> tuple[tuple[OptionPath, bool | None], ...]:
+    """List the paths of the secrets in a type, each with a flag. True: plain text is refused there. None: secrets may
+    appear at any depth below the path.
     """
     return tuple(_find_secrets(kind, ()))
 
 
-def _find_secrets(kind: Any, at: Path) -> Iterator[tuple[Path, bool | None]]:
+def _find_secrets(kind: Any, at: OptionPath) -> Iterator[tuple[OptionPath, bool | None]]:
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         for field in msgspec.structs.fields(kind):
             yield from _find_secrets(field.type, (*at, field.encode_name))
@@ -155,12 +159,12 @@ def _find_secrets(kind: Any, at: Path) -> Iterator[tuple[Path, bool | None]]:
         if isinstance(meta, msgspec.Meta) and "secret" in (meta.extra or {}):
             yield at, (meta.extra or {})["secret"]
             return
-    inner = (*at, ANY) if get_origin(kind) in (dict, list, tuple) else at
+    inner = (*at, ANY_ITEM) if get_origin(kind) in (dict, list, tuple) else at
     for part in get_args(kind):
         yield from _find_secrets(part, inner)
 
 
-def _substituted(
+def _substitute_secrets(
     kind: type[msgspec.Struct], data: Mapping[str, Any], secret: Callable[[str], str]
 ) -> tuple[Any, list[OptionProblem]]:
     """Return the data in the current spelling, with `secret(NAME)` for each `{secret: NAME}`, and the errors."""
@@ -172,28 +176,33 @@ def _substituted(
         for pointer, old, new, is_duplicate in old_spellings
         if is_duplicate
     ]
-    for path, strict in _secret_paths(kind):
-        plain = _replace(plain, path, "", functools.partial(_named, strict, secret, problems))
+    for path, strict in _list_secret_paths(kind):
+        plain = _replace_at_path(
+            plain, path, "", functools.partial(_substitute_secret, strict, secret, problems)
+        )
     return plain, problems
 
 
-def _replace(data: Any, path: Path, at: str, change: Callable[[Any, str], Any]) -> Any:
-    """A copy of `data` with `change` applied at the path. Data without that path stays as it is."""
+def _replace_at_path(data: Any, path: OptionPath, at: str, change: Callable[[Any, str], Any]) -> Any:
+    """Return a copy of `data` with `change` applied at the path. Data without that path stays as it is."""
     if not path:
         return change(data, at)
     step, rest = path[0], path[1:]
     if isinstance(data, Mapping):
-        keys = list(data) if step == ANY else [step] if step in data else []
+        keys = list(data) if step == ANY_ITEM else [step] if step in data else []
         return {
             **data,
-            **{key: _replace(data[key], rest, f"{at}/{_escape(str(key))}", change) for key in keys},
+            **{
+                key: _replace_at_path(data[key], rest, f"{at}/{_escape_pointer(str(key))}", change)
+                for key in keys
+            },
         }
-    if isinstance(data, list) and step == ANY:
-        return [_replace(item, rest, f"{at}/{index}", change) for index, item in enumerate(data)]
+    if isinstance(data, list) and step == ANY_ITEM:
+        return [_replace_at_path(item, rest, f"{at}/{index}", change) for index, item in enumerate(data)]
     return data
 
 
-def _named(
+def _substitute_secret(
     strict: bool | None,  # noqa: FBT001 -- bound by partial
     secret: Callable[[str], str],
     problems: list[OptionProblem],
@@ -203,7 +212,7 @@ def _named(
     if isinstance(value, dict) and len(value) == 1 and isinstance(name := value.get("secret"), str) and name:
         return secret(name)
     if strict is None and isinstance(value, dict | list):
-        inner = functools.partial(_named, strict, secret, problems)
+        inner = functools.partial(_substitute_secret, strict, secret, problems)
         return (
             {key: inner(item, at) for key, item in value.items()}
             if isinstance(value, dict)
@@ -223,37 +232,41 @@ def _named(
     return MASK
 
 
-def _problems(
+def _find_struct_problems(
     kind: type[msgspec.Struct], data: Any, at: str, error: msgspec.ValidationError
 ) -> Iterator[OptionProblem]:
-    """Every error of one struct. If no field has one, `error`, raised by converting the whole struct, is reported."""
+    """Yield every error of one struct. If no field has one, yield `error`, which converting the whole struct raised."""
     if not isinstance(data, Mapping):
-        yield OptionProblem(pointer=at, message=f"must be a table, not {_kind_name(data)}", value=data)
+        yield OptionProblem(pointer=at, message=f"must be a table, not {_describe_type(data)}", value=data)
         return
-    found = _in_fields(kind, data, at)
-    yield next(found, None) or _refused(at, data, error)
-    yield from found
+    problems = _find_field_problems(kind, data, at)
+    yield next(problems, None) or _report_refusal(at, data, error)
+    yield from problems
 
 
-def _in_fields(kind: type[msgspec.Struct], data: Mapping[str, Any], at: str) -> Iterator[OptionProblem]:
+def _find_field_problems(
+    kind: type[msgspec.Struct], data: Mapping[str, Any], at: str
+) -> Iterator[OptionProblem]:
     fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
     for key, value in data.items():
         if key not in fields:
-            yield _unknown(at, key, value, fields)
+            yield _report_unknown(at, key, value, fields)
     for name, field in fields.items():
         if name in data:
-            yield from _check(field.type, data[name], f"{at}/{_escape(name)}")
+            yield from _find_value_problems(field.type, data[name], f"{at}/{_escape_pointer(name)}")
         elif field.required:
-            yield OptionProblem(pointer=f"{at}/{_escape(name)}", message="is missing", remedy=f"add {name}")
+            yield OptionProblem(
+                pointer=f"{at}/{_escape_pointer(name)}", message="is missing", remedy=f"add {name}"
+            )
 
 
-def _refused(at: str, data: Mapping[str, Any], error: msgspec.ValidationError) -> OptionProblem:
+def _report_refusal(at: str, data: Mapping[str, Any], error: msgspec.ValidationError) -> OptionProblem:
     cause = error.__cause__
     if not isinstance(cause, InvalidOption):
-        return OptionProblem(pointer=at, message=_message(error))
-    value = masked(data.get(cause.field))
+        return OptionProblem(pointer=at, message=_format_error(error))
+    value = mask_secrets(data.get(cause.field))
     return OptionProblem(
-        pointer=f"{at}/{_escape(cause.field)}",
+        pointer=f"{at}/{_escape_pointer(cause.field)}",
         message=cause.message,
         value=_PASSWORD_OPTION.sub(MASK, value) if isinstance(value, str) else value,
         allowed=cause.allowed,
@@ -261,76 +274,78 @@ def _refused(at: str, data: Mapping[str, Any], error: msgspec.ValidationError) -
     )
 
 
-def _unknown(at: str, key: Any, value: Any, known: Iterable[str]) -> OptionProblem:
+def _report_unknown(at: str, key: Any, value: Any, known: Iterable[str]) -> OptionProblem:
     names = sorted(known)
-    near = nearest(str(key), names)
+    near = find_nearest_name(str(key), names)
     return OptionProblem(
-        pointer=f"{at}/{_escape(str(key))}",
+        pointer=f"{at}/{_escape_pointer(str(key))}",
         message="is not an option of this plugin",
-        value=masked(value),
+        value=mask_secrets(value),
         allowed=names,
         remedy=f"did you mean {near}?" if near else f"remove {key}",
     )
 
 
-def _check(kind: Any, value: Any, at: str) -> Iterator[OptionProblem]:
-    """The errors of one value. Descends into structs, lists and dicts so that each error has its own pointer."""
+def _find_value_problems(kind: Any, value: Any, at: str) -> Iterator[OptionProblem]:
+    """Yield the errors of one value. Descend into structs, lists and dicts, so that each error has its own pointer."""
     try:
         msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
-        found = _inside(kind, value, at, error)
-        yield next(found, None) or _wrong(kind, value, at, error)
-        yield from found
+        problems = _find_nested_problems(kind, value, at, error)
+        yield next(problems, None) or _report_wrong_value(kind, value, at, error)
+        yield from problems
 
 
-def _inside(kind: Any, value: Any, at: str, error: msgspec.ValidationError) -> Iterator[OptionProblem]:
-    for part in _alternatives(kind):
+def _find_nested_problems(
+    kind: Any, value: Any, at: str, error: msgspec.ValidationError
+) -> Iterator[OptionProblem]:
+    for part in _split_union(kind):
         origin, arguments = get_origin(part), get_args(part)
         if isinstance(part, type) and issubclass(part, msgspec.Struct) and isinstance(value, Mapping):
-            yield from _problems(part, value, at, error)
+            yield from _find_struct_problems(part, value, at, error)
             return
         if origin is dict and isinstance(value, Mapping):
             for key, item in value.items():
-                yield from _check(arguments[1], item, f"{at}/{_escape(str(key))}")
+                yield from _find_value_problems(arguments[1], item, f"{at}/{_escape_pointer(str(key))}")
         elif origin in (list, tuple) and isinstance(value, list) and arguments:
             for index, item in enumerate(value):
-                yield from _check(arguments[0], item, f"{at}/{index}")
+                yield from _find_value_problems(arguments[0], item, f"{at}/{index}")
 
 
-def _wrong(kind: Any, value: Any, at: str, error: msgspec.ValidationError) -> OptionProblem:
+def _report_wrong_value(kind: Any, value: Any, at: str, error: msgspec.ValidationError) -> OptionProblem:
     description = msgspec.json.schema(kind)
     allowed = description.get("enum") or description.get("type")
     if allowed is None:
         allowed = [part.get("type") for part in description.get("anyOf", ()) if part.get("type")] or None
-    return OptionProblem(pointer=at, message=_message(error), value=masked(value), allowed=allowed)
+    return OptionProblem(pointer=at, message=_format_error(error), value=mask_secrets(value), allowed=allowed)
 
 
-def _alternatives(kind: Any) -> tuple[Any, ...]:
-    """The members of a union, without the metadata of `Annotated`; for other types the type itself."""
+def _split_union(kind: Any) -> tuple[Any, ...]:
+    """Return the members of a union, without the metadata of `Annotated`; for other types the type itself."""
     if hasattr(kind, "__metadata__"):
-        return _alternatives(kind.__origin__)
+        return _split_union(kind.__origin__)
     if get_origin(kind) in (dict, list, tuple) or not get_args(kind):
         return (kind,)
-    return tuple(inner for part in get_args(kind) for inner in _alternatives(part))
+    return tuple(inner for part in get_args(kind) for inner in _split_union(part))
 
 
-def masked(value: Any) -> Any:
-    """The value as errors may show it: everything under a key `secret` is masked."""
+def mask_secrets(value: Any) -> Any:
+    """Return the value as errors may show it: everything under a key `secret` is masked."""
     if isinstance(value, Mapping):
-        return {key: MASK if key == "secret" else masked(item) for key, item in value.items()}
+        return {key: MASK if key == "secret" else mask_secrets(item) for key, item in value.items()}
     return value
 
 
-def _message(error: msgspec.ValidationError) -> str:
+def _format_error(error: msgspec.ValidationError) -> str:
     return str(error).partition(" - at `")[0]
 
 
-def _kind_name(value: Any) -> str:
+def _describe_type(value: Any) -> str:
     return "nothing" if value is None else type(value).__name__
 
 
-def _escape(part: str) -> str:
-    """A JSON pointer token (RFC 6901)."""
+def _escape_pointer(part: str) -> str:
+    """Escape a token of a JSON pointer (RFC 6901)."""
     return part.replace("~", "~0").replace("/", "~1")
 
 
@@ -344,8 +359,8 @@ def list_recipients(plugin: type[Plugin], options: Any) -> list[str]:
     return connected + routed if connected else []
 
 
-def refusal(secret: str, allowed: Iterable[str], recipients: Iterable[str]) -> str | None:
-    """Why the secret may not go to these URLs or hosts; None: it may.
+def check_recipients(secret: str, allowed: Iterable[str], recipients: Iterable[str]) -> str | None:
+    """Explain why the secret may not go to these URLs or hosts. None: it may.
 
     `allowed`: the hosts that the secret may go to. `*.example.org` means all names below example.org.
     """
@@ -356,5 +371,5 @@ def refusal(secret: str, allowed: Iterable[str], recipients: Iterable[str]) -> s
         return f"{may_go}, and {error}"
     if not hosts:
         return f"{may_go}, and this plugin names no host that it connects to"
-    foreign = next((host for host in hosts if not is_allowed(host, allowed)), None)
+    foreign = next((host for host in hosts if not is_allowed_host(host, allowed)), None)
     return None if foreign is None else f"{may_go}, not to {foreign}"

@@ -17,7 +17,7 @@ import msgspec
 
 from collect_node.plugin import Permanent, Plugin, Sink, Source, Transform
 from collect_node.plugin.base import find_fault
-from plugins.option_decoding import nearest, schema
+from plugins.option_decoding import build_schema, find_nearest_name
 
 OWN = "collect-node"
 BASES: dict[str, type[Plugin]] = {"collector": Source, "sink": Sink, "transform": Transform}
@@ -32,7 +32,7 @@ class UnknownPlugin(Permanent):
 
     def __init__(self, kind: str, name: str, known: list[str], reason: str | None = None) -> None:
         self.kind, self.name, self.known, self.reason = kind, name, known, reason
-        self.suggestion = None if reason else nearest(name, known)
+        self.suggestion = None if reason else find_nearest_name(name, known)
         hint = f"; did you mean {self.suggestion}?" if self.suggestion else f"; available: {', '.join(known)}"
         super().__init__(
             f"{kind} {name!r} does not load: {reason}" if reason else f"there is no {kind} {name!r}{hint}"
@@ -132,7 +132,7 @@ class Registry:
         return sorted(name for of, name in self._entries if of == kind)
 
     def nearest(self, kind: str, name: str) -> str | None:
-        return nearest(name, self.names(kind))
+        return find_nearest_name(name, self.names(kind))
 
     def version(self, kind: str, name: str) -> str:
         """The version of the class, else that of its package, else "0"."""
@@ -166,7 +166,7 @@ class Registry:
             effect=plugin.effect.value if issubclass(plugin, Source | Sink) else None,
             sharded=plugin.sharded if issubclass(plugin, Source) else True,
             inline=plugin.inline,
-            options=schema(plugin.Options),
+            options=build_schema(plugin.Options),
         )
 
 
@@ -176,7 +176,7 @@ def _loaded(kind: str, entry: _Entry) -> type[Any] | None:
             plugin = entry.load()
             entry.error = find_fault(plugin, BASES[kind])
             if entry.error is None:
-                schema(plugin.Options)
+                build_schema(plugin.Options)
                 entry.loaded = plugin
         except (Exception, SystemExit) as error:  # noqa: BLE001 -- a plugin that fails to import must not stop the node
             entry.error = f"{type(error).__name__}: {error}"

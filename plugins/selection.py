@@ -14,7 +14,7 @@ import msgspec
 
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Record, ordering
 from plugins import formats
-from plugins.option_decoding import nearest
+from plugins.option_decoding import find_nearest_name
 
 Sample = Callable[[str], Iterable[Any]]
 """Returns the first values of a field in the source."""
@@ -41,15 +41,15 @@ class Selection(msgspec.Struct):
         """The highest value, if it is not in standard form; else None."""
         if self.layout is formats.STANDARD:
             return None
-        keys = map(self.layout.read, ordering.values_of(records, self.field))
+        keys = map(self.layout.read, ordering.get_column(records, self.field))
         top = max((key for key in keys if key is not None), default=None)
-        return None if top is None else ordering.spell(top)
+        return None if top is None else ordering.from_sort_key(top)
 
     def kept(self, records: list[Record]) -> tuple[list[Record], list[Dropped]]:
         """The records that the shard keeps, and why it leaves out the others."""
         if self.keep is None:
             return records, []
-        values = ordering.values_of(records, self.field)
+        values = ordering.get_column(records, self.field)
         kept = list(map(self.keep, values))
         if all(kept):
             return records, []
@@ -106,8 +106,12 @@ def selection_of(
         cursor = since.value
         if _domain(cursor) == ordering.STRING and layout is not formats.STANDARD:
             key = layout.read(cursor)  # an earlier version stored it in the source's form
-            cursor, layout = (cursor, formats.STANDARD) if key is None else (ordering.spell(key), layout)
-        keep = ordering.after(cursor, inclusive=since.inclusive, read=layout.read, misfits=misfits)
+            cursor, layout = (
+                (cursor, formats.STANDARD) if key is None else (ordering.from_sort_key(key), layout)
+            )
+        keep = ordering.build_cursor_filter(
+            cursor, inclusive=since.inclusive, read=layout.read, misfits=misfits
+        )
         return Selection(since.field, keep, layout, "the cursor", misfits, "not above the cursor", reports)
     except ValueError as error:
         raise Permanent(str(error), code="range") from None
@@ -125,10 +129,10 @@ def _in_range(
     assert request.range is not None
     field, bounds, misfits = request.range.field, (request.range.from_, request.range.to), set[Any]()
     layout = layout_of(field, _domain(bounds[0]), sample, layouts)
-    keep = ordering.predicate(*(covers or bounds), read=layout.read, misfits=misfits)
-    whole = ordering.bounds(*(covers or bounds)) == ordering.bounds(*bounds)
+    keep = ordering.build_range_filter(*(covers or bounds), read=layout.read, misfits=misfits)
+    whole = ordering.parse_bounds(*(covers or bounds)) == ordering.parse_bounds(*bounds)
     if covers is None and request.ranges:
-        inner, gaps = keep, [ordering.predicate(*gap, read=layout.read) for gap in request.ranges]
+        inner, gaps = keep, [ordering.build_range_filter(*gap, read=layout.read) for gap in request.ranges]
         keep = lambda value: inner(value) and not any(gap(value) for gap in gaps)  # noqa: E731
     return Selection(
         field, keep, layout, "the range", misfits, "outside of the range" if whole else "", reports
@@ -136,7 +140,7 @@ def _in_range(
 
 
 def _domain(bound: Any) -> int | None:
-    key = ordering.parse(bound)
+    key = ordering.to_sort_key(bound)
     return None if key is None else key[0]
 
 
@@ -167,7 +171,7 @@ def range_slices(request: CollectRequest) -> list[tuple[Any, Any]]:
         raise Permanent("a range run needs a range: give field, from and to", code="range")
     try:
         gaps = request.ranges or [(wanted.from_, wanted.to)]
-        return [piece for low, high in gaps for piece in ordering.steps(low, high, wanted.step)]
+        return [piece for low, high in gaps for piece in ordering.split_range(low, high, wanted.step)]
     except ValueError as error:
         raise Permanent(f"range: {error}", code="range") from None
 
@@ -175,6 +179,6 @@ def range_slices(request: CollectRequest) -> list[tuple[Any, Any]]:
 def check_field(field: str, columns: Sequence[str], name: str) -> None:
     """Raises Permanent if the source has no such field."""
     if field not in columns:
-        near = nearest(field, columns)
+        near = find_nearest_name(field, columns)
         hint = f"; did you mean {near!r}?" if near else ""
         raise Permanent(f"{name}: has no field {field!r}; it has: {', '.join(columns)}{hint}", code="field")

@@ -19,7 +19,7 @@ from node.cli.app import build
 from node.cli.node_flags import build_parser
 from node.config.config import example_text
 from node.services import SERVICES
-from plugins.option_decoding import schema
+from plugins.option_decoding import build_schema
 from plugins.reference import Option, tables
 from plugins.registry import PluginInfo, Registry
 
@@ -44,7 +44,7 @@ def generated(page: str) -> str:
 def make(name: str) -> str:
     match name.split():
         case ["task"]:
-            return "\n\n".join(_tables(schema(TaskFile), ""))
+            return "\n\n".join(_tables(build_schema(TaskFile), ""))
         case ["commands"]:
             return _commands()
         case ["node", "flags"]:

@@ -35,7 +35,7 @@ from collect_node.plugin.data import (
 )
 from collect_node.plugin.errors import Permanent
 from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.hosts import addresses
+from collect_node.plugin.hosts import find_addresses
 from collect_node.plugin.options import PluginOptions
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ class Plugin(ABC, Generic[OptionsT]):
 
         Default: the options named url, host or endpoint, also with a prefix (token_url) or in a nested table.
         """
-        return addresses(options)
+        return find_addresses(options)
 
 
 class Source(Plugin[OptionsT]):

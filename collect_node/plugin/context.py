@@ -23,7 +23,7 @@ class Roots(Protocol):
         """The absolute path. Raises Permanent (code "path") if the root is unknown or the path leaves it."""
         ...
 
-    def tree(self, path: str) -> tuple[Tree, str]:
+    def open_tree(self, path: str) -> tuple[Tree, str]:
         """The folder of the root, and the path in it. The tree never follows a link out of the root.
 
         Raises Permanent (code "path") if the root is unknown.
@@ -43,8 +43,8 @@ class RaiseAlert(Protocol):
     async def __call__(self, text: str, *, critical: bool = False) -> None: ...
 
 
-async def _no_alert(text: str, *, critical: bool = False) -> None:
-    """Does nothing: only a node has alert receivers."""
+async def _ignore_alert(text: str, *, critical: bool = False) -> None:
+    """Do nothing: only a node has alert receivers."""
 
 
 class Budget(Protocol):
@@ -109,7 +109,7 @@ class HeldLock(Protocol):
         """Whether the lock could not be renewed in time. Another holder may have it now."""
         ...
 
-    def check(self) -> None:
+    def require_held(self) -> None:
         """Raises Retryable (code "lock-lost") if the lock is lost. Call it before each step that the lock protects."""
         ...
 
@@ -179,7 +179,7 @@ class Program(msgspec.Struct, frozen=True):
 class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     """What the node passes to a plugin's `initialize`.
 
-    `options`: an instance of the plugin's `Options`, with secrets resolved to plain strings. `known`: for transforms,
+    `options`: an instance of the plugin's `OptionsT`, with secrets resolved to plain strings. `known`: for transforms,
     stream -> the fields that published runs have `found`. `http`: returns the
     pooled aiohttp.ClientSession, which enforces the `[network]` rules; None if the host has no HTTP. `network`: these
     rules for other connections; None: no rules. `locks`: named locks; None if the host has none. `clock`: returns
@@ -202,7 +202,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     locks: Locks | None = None
     settings: Settings | None = None
     resources: Resources | None = None
-    alert: RaiseAlert = _no_alert
+    alert: RaiseAlert = _ignore_alert
     cache: Cache = NO_CACHE
     programs: Mapping[str, Program] = {}
     known_fields: Mapping[str, Sequence[str]] = {}

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 import msgspec
 
 from collect_node.plugin import ordering
-from collect_node.plugin.exact_json import text_of
+from collect_node.plugin.exact_json import to_text
 
 Record = dict[str, Any]
 """One record: field name -> JSON value. Untyped sources such as CSV give strings. A number with more digits than a
@@ -264,26 +264,28 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     plan: bool = False
     counted_positions: bool = False
 
-    def matches(self, value: Any) -> bool:
-        """Whether a record with this value in `field` must be erased."""
+    def matches_value(self, value: Any) -> bool:
+        """Check whether a record with this value in `field` must be erased."""
         if isinstance(value, dt.date):
             value = value.isoformat()
         if not self.before:
-            return value is not None and text_of(value) in self.values
-        key, bound = ordering.parse(value), ordering.parse(self.before)
+            return value is not None and to_text(value) in self.values
+        key, bound = ordering.to_sort_key(value), ordering.to_sort_key(self.before)
         return key is not None and bound is not None and key[0] == ordering.INSTANT and key < bound
 
     def occurs_in_checkpoint(self, position: Any, cursor: Any = None) -> bool:
-        """Whether a value is a part of a position, such as the key at which a shard ends, or of a cursor."""
+        """Check whether a value is part of a position, such as the key at which a shard ends, or of a cursor."""
         return self.occurs_in(position, numbers=not self.counted_positions) or self.occurs_in(cursor)
 
     def occurs_in(self, data: Any, *, numbers: bool = True) -> bool:
-        """Whether one of the values occurs anywhere in a JSON value: as a part of it, or as a whole word of a text."""
+        """Check whether a value occurs anywhere in JSON data, also as a whole word of a text. `numbers`: or as a
+        number.
+        """
         if isinstance(data, dict | list | tuple):
             parts = [*data, *data.values()] if isinstance(data, dict) else data
             return any(self.occurs_in(part, numbers=numbers) for part in parts)
         if not isinstance(data, str):
-            return numbers and data is not None and text_of(data) in self.values
+            return numbers and data is not None and to_text(data) in self.values
         if data in self.values:
             return numbers or not data.isdigit()
         if data.startswith(('"', "[", "{")):
@@ -297,6 +299,6 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     @property
-    def day(self) -> str:
+    def cutoff_day(self) -> str:
         """For stores that compare times as text. Any text below this is earlier than `before`, in any time zone."""
         return str(dt.date.fromisoformat(self.before[:10]) - dt.timedelta(days=1))

@@ -1,14 +1,9 @@
-"""Finds the hosts that a plugin connects to, and checks whether a secret may go there.
+"""Parses and normalizes the hosts that a plugin connects to, so that they can be compared with a list of allowed ones.
 
 URL parsers disagree about unusual text: one drops a tab, another reads a backslash as a slash, a third decodes `%2e`,
 and the system's resolver stops at a NUL byte. A check of such text may see another host than the driver does. So only
-the forms that all of them read alike are valid:
-
-- a DNS name of letters, digits, `-` and `_`, or an international name that has one ASCII form
-- an IPv4 address as four decimal numbers
-- an IPv6 address without a zone
-
-Any other host is refused, and matches no pattern of a secret.
+the forms that all of them read alike are valid: a DNS name of letters, digits, `-` and `_`, an international name that
+has one ASCII form, an IPv4 address as four decimal numbers, and an IPv6 address without a zone.
 """
 
 import contextlib
@@ -19,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-_NAMED = re.compile(r"(.+_)?(url|host|endpoint)s?")
+_ADDRESS_OPTION = re.compile(r"(.+_)?(url|host|endpoint)s?")
 _AUTHORITY = re.compile(r"(?:([A-Za-z][\w+.-]*)://)?([^/?#]*)")
 _USER = re.compile(r"[^\x00-\x20\x7f\\\[\]]*")
 _SERVER = re.compile(r"(?:\[(?P<ipv6>[^]]*:[^]]*)\]|(?P<name>[^:]*))(?::(?P<port>[0-9]{1,5}))?")
@@ -85,14 +80,15 @@ def parse_hosts(address: str) -> list[str]:
     return hosts
 
 
-def addresses(options: msgspec.Struct) -> Iterator[str]:
-    """The values of all options named url, host or endpoint, including names like token_url and nested tables."""
+def find_addresses(options: msgspec.Struct) -> Iterator[str]:
+    """Yield the values of the options named url, host or endpoint, also with a prefix or in a nested table."""
     for name, value in walk_options(options):
-        if isinstance(value, str) and value and _NAMED.fullmatch(name):
+        if isinstance(value, str) and value and _ADDRESS_OPTION.fullmatch(name):
             yield value
 
 
 def walk_options(options: msgspec.Struct) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each option, including those in nested tables and each item of a list."""
     for name in options.__struct_fields__:
         value = getattr(options, name)
         for item in value if isinstance(value, list | tuple) else [value]:
@@ -102,8 +98,8 @@ def walk_options(options: msgspec.Struct) -> Iterator[tuple[str, Any]]:
                 yield name, item
 
 
-def is_allowed(host: str, patterns: Iterable[str]) -> bool:
-    """Tell whether a normalized host matches one of the patterns. An invalid pattern matches nothing."""
+def is_allowed_host(host: str, patterns: Iterable[str]) -> bool:
+    """Check whether a normalized host matches a pattern, such as `*.example.org`. An invalid one matches nothing."""
     for pattern in patterns:
         with contextlib.suppress(InvalidHost):
             name = normalize_pattern(pattern)

@@ -32,7 +32,14 @@ AnySecret = Annotated[
 
 
 def about(description: str, *examples: Any, **bounds: Any) -> msgspec.Meta:
-    """Describes a field for the schema and for the reference in docs/. `bounds`: as for `msgspec.Meta`."""
+    """Describe an option, for `collect plugins show` and the JSON Schema. See the example at the top.
+
+    Args:
+        description: What the option does, with its unit.
+        *examples: Values to show as examples.
+        **bounds: Constraints of `msgspec.Meta`, such as `ge`, `le` or `pattern`.
+
+    """
     return msgspec.Meta(description=description, examples=list(examples) or None, **bounds)
 
 
@@ -74,7 +81,7 @@ class OptionProblem(msgspec.Struct, frozen=True, kw_only=True):
     remedy: str | None = None
 
 
-class Usage(msgspec.Struct, frozen=True):
+class PluginUsage(msgspec.Struct, frozen=True):
     """How a task uses a plugin. `mode`: the mode of the task, or for a sink its own mode. `field`: the field of the
     task's range or cursor, if it has one.
     """
@@ -84,8 +91,13 @@ class Usage(msgspec.Struct, frozen=True):
 
 
 def report_ignored(field: str, condition: str, alternative: str = "") -> OptionProblem:
-    """The error for an option that has no effect. `field`: its path, such as "auth/user". `alternative`: what the user
-    can do instead of removing it.
+    """Build the error for an option that has no effect.
+
+    Args:
+        field: The path of the option, such as "auth/user".
+        condition: When it has no effect, such as "without a cursor".
+        alternative: What the user can do instead of removing it.
+
     """
     remedy = f"remove it, or {alternative}" if alternative else "remove it"
     return OptionProblem(pointer=f"/{field}", message=f"has no effect {condition}", remedy=remedy)
@@ -94,7 +106,7 @@ def report_ignored(field: str, condition: str, alternative: str = "") -> OptionP
 class PluginOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The options of a plugin: the keys of its table in a task file."""
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- for subclasses
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- for subclasses
         """Yield `report_ignored(...)` for each option that would have no effect. A submit then refuses the task.
 
         Only a submit calls it, so a task that an earlier version of the plugin accepted keeps running.
@@ -114,16 +126,20 @@ class InvalidOption(ValueError):
 
 
 @functools.cache
-def _installed(module: str) -> bool:
+def _is_installed(module: str) -> bool:
     return importlib.util.find_spec(module) is not None
 
 
-def needs(field: str, module: str, extra: str) -> None:
-    """Call it in `Options.__post_init__` if the value of `field` needs a package of an extra.
+def require_package(field: str, module: str, extra: str) -> None:
+    """Raise `InvalidOption`, with the command that installs it, if an option needs a package that is missing.
 
-    Raises InvalidOption if the package is missing. The remedy names the command that installs it.
+    Args:
+        field: The option.
+        module: The module that must be importable.
+        extra: The extra of collect-node that installs it.
+
     """
-    if not _installed(module):
+    if not _is_installed(module):
         raise InvalidOption(
             field,
             f"needs the package {module}, which is not installed here",
@@ -132,8 +148,7 @@ def needs(field: str, module: str, extra: str) -> None:
 
 
 def check_hosts(field: str, url: str) -> list[str]:
-    """Return the hosts of a URL, as `collect_node.plugin.hosts` normalizes them. Raises InvalidOption if one is not
-    valid."""
+    """Return the normalized hosts of the URL in the option `field`. Raises `InvalidOption` if a host is not valid."""
     try:
         return parse_hosts(url)
     except InvalidHost as error:
@@ -141,7 +156,15 @@ def check_hosts(field: str, url: str) -> list[str]:
 
 
 def check_url(field: str, url: str, schemes: Iterable[str], example: str) -> SplitResult:
-    """The parts of a server's URL. Raises InvalidOption if the URL is invalid or contains a password."""
+    """Split the URL of a server. Raises `InvalidOption` if it is invalid or contains a password.
+
+    Args:
+        field: The option.
+        url: Its value.
+        schemes: The allowed schemes, in lower case.
+        example: A valid URL, for the error message.
+
+    """
     scheme, _, rest = url.partition("://")
     if scheme.lower() not in schemes or not rest.partition("/")[0]:
         raise InvalidOption(
@@ -191,7 +214,7 @@ _HEADER_VALUE = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f]*")
 
 
 def check_headers(headers: Mapping[str, str]) -> None:
-    """Raises InvalidOption for headers that are invalid, or that say where a request ends.
+    """Raise `InvalidOption` for HTTP headers that are invalid, or that say where a request ends.
 
     Tasks share connections. With a wrong length, a task could put its own text in front of the next request.
     """

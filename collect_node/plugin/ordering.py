@@ -14,8 +14,8 @@ Order. All values share one total order: text, then numbers, then instants. So a
 missing value: `"NA"` is below every number and every instant. A range takes only values in the domain of its bounds,
 so `"NA"` and "" are outside a range of numbers. If the bounds or the cursor are text, all strings count as text.
 
-Cursors. The highest value that a run found becomes the cursor of the next incremental run. `High` follows that value
-batch by batch, and `cursor_after` combines the highest values of all shards.
+Cursors. The highest value that a run found becomes the cursor of the next incremental run. `MaxValue` follows that
+value batch by batch, and `advance_cursor` combines the highest values of all shards.
 
 In a column of text some values look like numbers. About one or two in 100,000 ids of 24 hexadecimal digits do
 (`123...9e4`). If such an id became the cursor as a number, the later ids would be in another domain and never be
@@ -34,25 +34,25 @@ from datetime import UTC, datetime, timedelta
 from decimal import MAX_PREC, Context, Decimal
 from typing import Any, NamedTuple, Self
 
-from collect_node.plugin.exact_json import exact
+from collect_node.plugin.exact_json import parse_exact_number
 
-Key = tuple[int, Any]
+SortKey = tuple[int, Any]
 """`(domain, comparable)`: the sort key of a value."""
 
-Reader = Callable[[Any], Key | None]
-"""Gives the sort key of a value."""
+KeyParser = Callable[[Any], SortKey | None]
+"""Returns the sort key of a value."""
 
 STRING, NUMBER, INSTANT = range(3)
 DOMAINS = ("text", "number", "instant")
 
 MAX_STEPS = 10_000
-MAX_NUMBER = 300
+MAX_NUMBER_LENGTH = 300
 """Characters. Longer numbers count as text: a float cannot hold them, and Python refuses more than 4300 digits."""
-MEMO = 1 << 16
+MAX_CACHED_VALUES = 1 << 16
 """Distinct values that a predicate caches: the hours of seven years. More would only cost memory."""
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-FIRST, LAST = -62_135_596_800, 253_402_300_799
+MIN_SECONDS, MAX_SECONDS = -62_135_596_800, 253_402_300_799
 """Seconds from the epoch to the years 1 and 9999. An offset can exceed them, as in "9999-12-31T23:59:59-23:00"."""
 _INSTANT = re.compile(
     r"\d{4}-\d\d-\d\d(?:[Tt ]\d\d:\d\d(?::\d\d(?P<fraction>\.\d{1,9})?)?(?:[Zz]|[+-]\d\d(?::?\d\d)?)?)?",
@@ -77,7 +77,7 @@ _MONTHS = {"month": 1, "quarter": 3, "year": 12}
 _DAYS = {"day": 1, "week": 7}
 
 
-def _compare_digits(test: Callable[[Any, Any], bool]) -> Callable[[Any, Any], bool]:
+def _build_comparison(test: Callable[[Any, Any], bool]) -> Callable[[Any, Any], bool]:
     def compare(self: "LongNumber", other: Any) -> Any:
         return test(self.digits, _to_decimal(other)) if isinstance(other, int | float) else NotImplemented
 
@@ -98,9 +98,9 @@ class LongNumber(float):
         number.digits = digits
         return number
 
-    __lt__, __le__ = _compare_digits(operator.lt), _compare_digits(operator.le)
-    __gt__, __ge__ = _compare_digits(operator.gt), _compare_digits(operator.ge)
-    __eq__, __ne__ = _compare_digits(operator.eq), _compare_digits(operator.ne)
+    __lt__, __le__ = _build_comparison(operator.lt), _build_comparison(operator.le)
+    __gt__, __ge__ = _build_comparison(operator.gt), _build_comparison(operator.ge)
+    __eq__, __ne__ = _build_comparison(operator.eq), _build_comparison(operator.ne)
 
     def __hash__(self) -> int:
         return hash(self.digits)
@@ -111,28 +111,28 @@ def _to_decimal(number: float) -> Decimal:
 
 
 def _parse_fraction(text: str) -> float:
-    number = exact(text)
+    number = parse_exact_number(text)
     return LongNumber(number) if isinstance(number, Decimal) else number
 
 
-def value_of(record: Mapping[str, Any], field: str) -> Any:
-    """The value of a field; None if there is none. `attributes.updated` names a nested field."""
+def get_field(record: Mapping[str, Any], field: str) -> Any:
+    """Return the value of a field, or None if it is missing. `attributes.updated` names a nested field."""
     if field in record or "." not in field:
         return record.get(field)
     key, _, rest = field.partition(".")
     inner = record.get(key)
-    return value_of(inner, rest) if isinstance(inner, dict) else None
+    return get_field(inner, rest) if isinstance(inner, dict) else None
 
 
-def values_of(records: Iterable[Mapping[str, Any]], field: str) -> list[Any]:
-    """The value of a field in each record."""
+def get_column(records: Iterable[Mapping[str, Any]], field: str) -> list[Any]:
+    """Return the value of a field in each record."""
     if "." in field:
-        return [value_of(record, field) for record in records]
+        return [get_field(record, field) for record in records]
     return [record.get(field) for record in records]
 
 
-def parse(value: Any) -> Key | None:
-    """The sort key of a value; None if it is in no domain. Instants count nanoseconds since the epoch."""
+def to_sort_key(value: Any) -> SortKey | None:
+    """Return the sort key of a value; None if it is in no domain. Instants count nanoseconds since the epoch."""
     if isinstance(value, str):
         return _parse_text(value)
     if isinstance(value, bool) or value is None:
@@ -148,23 +148,23 @@ def parse(value: Any) -> Key | None:
     return None
 
 
-def _parse_text(text: str) -> Key | None:
+def _parse_text(text: str) -> SortKey | None:
     if not text:
         return None
     bare = text.strip(" ")
     if bare and (bare[0].isdigit() or bare[0] in "+-."):
         if match := _INSTANT.fullmatch(bare):
-            nanoseconds = _nanoseconds(bare, match["fraction"])
+            nanoseconds = _parse_instant(bare, match["fraction"])
             if nanoseconds is not None:
                 return (INSTANT, nanoseconds)
-        elif len(bare) <= MAX_NUMBER and (match := _NUMBER.fullmatch(bare)):
+        elif len(bare) <= MAX_NUMBER_LENGTH and (match := _NUMBER.fullmatch(bare)):
             number = _parse_fraction(bare) if match["real"] or match["bare"] else int(bare)
             if not isinstance(number, float) or math.isfinite(number):
                 return (NUMBER, number)
     return (STRING, text)
 
 
-def _nanoseconds(text: str, fraction: str | None) -> int | None:
+def _parse_instant(text: str, fraction: str | None) -> int | None:
     if fraction:
         text = text.replace(fraction, "", 1)
     try:
@@ -173,12 +173,12 @@ def _nanoseconds(text: str, fraction: str | None) -> int | None:
         whole = (moment - EPOCH) // timedelta(seconds=1)
     except (ValueError, OverflowError):
         return None
-    if not FIRST <= whole <= LAST:
+    if not MIN_SECONDS <= whole <= MAX_SECONDS:
         return None
     return whole * 10**9 + (int(fraction[1:].ljust(9, "0")) if fraction else 0)
 
 
-_MARKS = frozenset(
+_NULL_MARKERS = frozenset(
     {
         "",
         "na",
@@ -197,26 +197,29 @@ _MARKS = frozenset(
 )
 
 
-def is_mark(text: str) -> bool:
-    """Whether a string marks a missing value, such as "NA", "null" or "-"."""
-    return text.strip(" -_.?#*<>()").lower() in _MARKS
+def is_null_marker(text: str) -> bool:
+    """Check whether a string marks a missing value, such as "NA", "null" or "-"."""
+    return text.strip(" -_.?#*<>()").lower() in _NULL_MARKERS
 
 
-def plain(cursor: Any) -> Any:
-    """A cursor as the source writes the value."""
+def unwrap_cursor(cursor: Any) -> Any:
+    """Return a cursor as the source writes the value: "123" for `{"text": "123"}`."""
     return cursor["text"] if isinstance(cursor, dict) and cursor.keys() == {"text"} else cursor
 
 
-def canonical(value: Any) -> Any:
-    """The canonical form of a bound: instants as RFC 3339 in UTC, numbers as numbers, text unchanged."""
-    key = parse(value)
-    return None if key is None else spell(key)
+def to_canonical(value: Any) -> Any:
+    """Return the canonical form of a bound: instants as RFC 3339 in UTC, numbers as numbers, text unchanged."""
+    key = to_sort_key(value)
+    return None if key is None else from_sort_key(key)
 
 
-def spell(key: Key) -> Any:
+def from_sort_key(key: SortKey) -> Any:
+    """Return the canonical value that has this sort key."""
     domain, value = key
     if domain == NUMBER and isinstance(value, int) and not -(2**63) <= value < 2**64:
-        return str(value)  # `parse` reads it back as a number; msgspec encodes integers up to 64 bits only
+        return str(
+            value
+        )  # `to_sort_key` reads it back as a number; msgspec encodes integers up to 64 bits only
     if isinstance(value, LongNumber):
         return str(value.digits)
     if domain != INSTANT:
@@ -226,9 +229,9 @@ def spell(key: Key) -> Any:
     return f"{text}.{rest:09d}".rstrip("0") + "Z" if rest else f"{text}Z"
 
 
-def bounds(from_: Any, to: Any) -> tuple[Key, Key]:
-    """The sort keys of both ends of a range. Raises ValueError if the ends differ in domain or are reversed."""
-    low, high = parse(from_), parse(to)
+def parse_bounds(from_: Any, to: Any) -> tuple[SortKey, SortKey]:
+    """Return the sort keys of both ends of a range. Raises ValueError if they differ in domain or are reversed."""
+    low, high = to_sort_key(from_), to_sort_key(to)
     for name, value, key in (("from", from_, low), ("to", to, high)):
         if key is None:
             raise ValueError(f"{name} is {value!r}; it must be an instant (RFC 3339), a number or text")
@@ -244,58 +247,68 @@ def bounds(from_: Any, to: Any) -> tuple[Key, Key]:
     return low, high
 
 
-def predicate(
-    from_: Any, to: Any, *, read: Reader = parse, misfits: set[Any] | None = None
+def build_range_filter(
+    from_: Any, to: Any, *, read: KeyParser = to_sort_key, misfits: set[Any] | None = None
 ) -> Callable[[Any], bool]:
-    """A test for `[from_, to)` that caches repeated values. Raises ValueError as `bounds` does.
+    """Return a function that checks whether a value lies in a range. Raises ValueError as `parse_bounds` does.
 
-    `read`: gives the sort key of a value; `plugins.formats` has alternatives to `parse`. `misfits`: collects the values
-    that cannot be compared with the bounds, except lists and objects.
+    Args:
+        from_: The lower bound, which is included.
+        to: The upper bound, which is not.
+        read: Returns the sort key of a value. Replace it to read other formats of dates or numbers.
+        misfits: A set that receives the values that cannot be compared with the bounds, except lists and objects.
+
     """
-    low, high = bounds(from_, to)
-    return _remembered(lambda key: low <= key < high, low[0], read=read, misfits=misfits)
+    low, high = parse_bounds(from_, to)
+    return _build_cached_filter(lambda key: low <= key < high, low[0], read=read, misfits=misfits)
 
 
-def after(
-    value: Any, *, inclusive: bool = False, read: Reader = parse, misfits: set[Any] | None = None
+def build_cursor_filter(
+    value: Any, *, inclusive: bool = False, read: KeyParser = to_sort_key, misfits: set[Any] | None = None
 ) -> Callable[[Any], bool]:
-    """A test for the values that an incremental run reads: those above the cursor, in the cursor's domain.
+    """Return a function that checks whether an incremental run reads a value. Raises ValueError for a bad cursor.
 
-    `inclusive`: values equal to the cursor as well. A cursor of None accepts everything, even values in no domain.
-    `read`, `misfits`: as for `predicate`.
+    Args:
+        value: The cursor. Only higher values of its domain pass. None lets everything pass.
+        inclusive: Values equal to the cursor pass as well.
+        read: As for `build_range_filter`.
+        misfits: As for `build_range_filter`.
+
     """
     if value is None:
         return lambda _: True
-    low = parse(value)
+    low = to_sort_key(value)
     if low is None:
         raise ValueError(f"the cursor is {value!r}; it must be an instant, a number or text")
     domain = low[0]
-    if domain == STRING and is_mark(
+    if domain == STRING and is_null_marker(
         low[1]
     ):  # the previous run found only missing values, so accept every domain
-        return _remembered(lambda key: key > low or (inclusive and key == low), None, read=read)
+        return _build_cached_filter(lambda key: key > low or (inclusive and key == low), None, read=read)
     if inclusive:
-        return _remembered(lambda key: key[0] == domain and key >= low, domain, read=read, misfits=misfits)
-    return _remembered(lambda key: key[0] == domain and key > low, domain, read=read, misfits=misfits)
+        return _build_cached_filter(
+            lambda key: key[0] == domain and key >= low, domain, read=read, misfits=misfits
+        )
+    return _build_cached_filter(
+        lambda key: key[0] == domain and key > low, domain, read=read, misfits=misfits
+    )
 
 
-def in_domain(domain: int | None, read: Reader) -> Reader:
-    """Gives the keys that are compared with bounds of this domain. If it is text, every string is text, even one that
-    looks like a number or an instant.
-    """
+def adapt_parser(domain: int | None, read: KeyParser) -> KeyParser:
+    """Adapt `read` to bounds of this domain. If it is text, every string is text, even one that looks like a number."""
     if domain != STRING:
         return read
     return lambda value: (STRING, value) if isinstance(value, str) and value else read(value)
 
 
-def _remembered(
-    test: Callable[[Key], bool], domain: int | None, *, read: Reader, misfits: set[Any] | None = None
+def _build_cached_filter(
+    test: Callable[[SortKey], bool], domain: int | None, *, read: KeyParser, misfits: set[Any] | None = None
 ) -> Callable[[Any], bool]:
-    """A caching form of `test`. `domain`: the domain of the bounds."""
+    """Return a filter of values that caches the results of `test`. `domain`: the domain of the bounds."""
     memo: dict[Any, bool] = {}
-    read = in_domain(domain, read)
+    read = adapt_parser(domain, read)
 
-    def check(value: Any) -> bool:
+    def check_value(value: Any) -> bool:
         try:
             return memo[value]
         except KeyError:
@@ -303,57 +316,62 @@ def _remembered(
         except TypeError:  # lists and objects are in no domain
             return False
         key = read(value)
-        known = key is not None and test(key)
+        passes = key is not None and test(key)
         if misfits is not None and (key is None or key[0] != domain):
             misfits.add(value)
         if isinstance(value, str):  # cache strings only, because True == 1
-            if len(memo) >= MEMO:
+            if len(memo) >= MAX_CACHED_VALUES:
                 memo.clear()
-            memo[value] = known
-        return known
+            memo[value] = passes
+        return passes
 
-    return check
+    return check_value
 
 
-def highest(first: Any, second: Any) -> Any:
-    """The higher of two values in the total order. Values in no domain are lowest. On a tie, the first."""
-    low, high = parse(first), parse(second)
+def pick_higher(first: Any, second: Any) -> Any:
+    """Return the higher of two values in the total order, or the first if they tie. Values in no domain are lowest."""
+    low, high = to_sort_key(first), to_sort_key(second)
     if high is None:
         return first if low is not None else None
     return first if low is not None and low >= high else second
 
 
-def steps(from_: Any, to: Any, step: str | float | None = None) -> list[tuple[Any, Any]]:
-    """Cut `[from_, to)` into half-open slices with canonical bounds. Without a step there is one slice.
+def split_range(from_: Any, to: Any, step: str | float | None = None) -> list[tuple[Any, Any]]:
+    """Cut a range into half-open slices with canonical bounds. Raises ValueError with a message for the user.
 
-    `step` for instants: a duration ("2h", "1d") counted from `from_`, or a calendar unit ("day", "week", "month",
-    "2mo", "quarter", "year") that cuts at calendar borders in UTC. `step` for numbers: a number. An empty range
-    has no slices. Raises ValueError with a message for the user.
+    Args:
+        from_: The lower bound, which is included. If it equals `to`, there are no slices.
+        to: The upper bound, which is not included.
+        step: For numbers, a number. For instants, a duration ("2h", "1d") counted from `from_`, or a calendar
+            unit ("day", "week", "month", "2mo", "quarter", "year") that cuts at borders in UTC. None: one slice.
+
     """
-    low, high = bounds(from_, to)
+    low, high = parse_bounds(from_, to)
     if low == high:
         return []
     if step is None:
-        return [(spell(low), spell(high))]
+        return [(from_sort_key(low), from_sort_key(high))]
     cuts = [low]
-    following = _following(low, step)
+    following = _build_stepper(low, step)
     while (cut := following(cuts[-1], len(cuts))) < high:
         if cut <= cuts[-1]:
-            raise ValueError(f"step {step!r} is too small to advance from {spell(low)!r}; use a larger one")
+            raise ValueError(
+                f"step {step!r} is too small to advance from {from_sort_key(low)!r}; use a larger one"
+            )
         cuts.append(cut)
         if len(cuts) > MAX_STEPS:
             raise ValueError(
                 f"step {step!r} cuts the range into more than {MAX_STEPS} slices; use a larger one"
             )
-    ends = [spell(cut) for cut in [*cuts, high]]
+    ends = [from_sort_key(cut) for cut in [*cuts, high]]
     return list(itertools.pairwise(ends))
 
 
-def _following(low: Key, step: str | float) -> Callable[[Key, int], Key]:
-    """A function that returns the next cut, given the last cut and the number of cuts so far."""
+def _build_stepper(low: SortKey, step: str | float) -> Callable[[SortKey, int], SortKey]:
+    """Return a function that returns the next cut, given the last cut and the number of cuts so far."""
     domain, start = low
     if domain == NUMBER:
-        size = parse(step)
+        size = to_sort_key(step)
         if size is None or size[0] != NUMBER or size[1] <= 0:
             raise ValueError(f"step {step!r} does not fit a range of numbers; give a number above 0")
         return lambda _, count: (NUMBER, start + count * size[1])
@@ -373,20 +391,20 @@ def _following(low: Key, step: str | float) -> Callable[[Key, int], Key]:
         raise ValueError(
             f"step {step!r} is unknown; give a duration (ms s m h d w) or day, week, month, quarter, year"
         )
-    many = int(amount or 1)
-    return lambda cut, _: (INSTANT, _next_border(cut[1], calendar, many))
+    multiple = int(amount or 1)
+    return lambda cut, _: (INSTANT, _find_next_border(cut[1], calendar, multiple))
 
 
-def _next_border(nanoseconds: int, unit: str, many: int) -> int:
-    """The next calendar border in UTC.
+def _find_next_border(nanoseconds: int, unit: str, multiple: int) -> int:
+    """Return the next calendar border in UTC.
 
-    Borders are multiples of `many` months since year 0, of days since 1970-01-01, or of weeks that begin on Monday.
+    Borders are multiples of `multiple` months since year 0, of days since 1970-01-01, or of weeks from Monday.
     """
     days = nanoseconds // (86_400 * 10**9)
     if unit in _DAYS:
-        size, shift = _DAYS[unit] * many, 3 if unit == "week" else 0  # 1970-01-01 was a Thursday
+        size, shift = _DAYS[unit] * multiple, 3 if unit == "week" else 0  # 1970-01-01 was a Thursday
         return ((days + shift) // size * size + size - shift) * 86_400 * 10**9
-    size = _MONTHS[unit] * many
+    size = _MONTHS[unit] * multiple
     moment = EPOCH + timedelta(days=days)
     year, month = divmod((moment.year * 12 + moment.month - 1) // size * size + size, 12)
     if year > 9999:
@@ -394,22 +412,22 @@ def _next_border(nanoseconds: int, unit: str, many: int) -> int:
     return int((datetime(year, month + 1, 1, tzinfo=UTC) - EPOCH).total_seconds()) * 10**9
 
 
-def minus(value: Any, amount: float) -> Any:
-    """The value moved back: an instant by `amount` seconds, a number by `amount`. Text is unchanged."""
-    key = parse(value)
+def move_back(value: Any, amount: float) -> Any:
+    """Subtract `amount` from a number, or `amount` seconds from an instant. Text is returned unchanged."""
+    key = to_sort_key(value)
     if key is None or key[0] == STRING:
         return value
     if isinstance(key[1], LongNumber):
-        return canonical(Context(MAX_PREC).subtract(key[1].digits, _to_decimal(amount)))
-    return spell((key[0], key[1] - (round(amount * 1e9) if key[0] == INSTANT else amount)))
+        return to_canonical(Context(MAX_PREC).subtract(key[1].digits, _to_decimal(amount)))
+    return from_sort_key((key[0], key[1] - (round(amount * 1e9) if key[0] == INSTANT else amount)))
 
 
-_PLAIN = (str, int, float, Decimal)
-MANY = 16
+_SCALAR_TYPES = (str, int, float, Decimal)
+MIN_TEXT_VALUES = 16
 """A count of text values. In a column of numbers, fewer may just mark missing values ("NA", "n/a", "unknown")."""
 
 
-class High(NamedTuple):
+class MaxValue(NamedTuple):
     """The highest value of a field so far. `best`: in the total order. `text`: among all strings, compared as text.
 
     `texts`: how many values are text. `others`: how many are numbers or instants, or strings that look like these.
@@ -421,12 +439,12 @@ class High(NamedTuple):
     texts: int = 0
     others: int = 0
 
-    def over(self, values: Iterable[Any]) -> "High":
-        """The highest value including these values. Values in no domain are ignored."""
+    def include_values(self, values: Iterable[Any]) -> "MaxValue":
+        """Return the maximum including these values. Values in no domain are ignored."""
         best, text, texts, others = self
-        top = parse(best)
-        for value in dict.fromkeys(value for value in values if type(value) in _PLAIN):
-            key = parse(value)
+        top = to_sort_key(best)
+        for value in dict.fromkeys(value for value in values if type(value) in _SCALAR_TYPES):
+            key = to_sort_key(value)
             if key is None:
                 continue
             if isinstance(value, str):
@@ -434,64 +452,70 @@ class High(NamedTuple):
             texts, others = (texts + 1, others) if key[0] == STRING else (texts, others + 1)
             if top is None or key > top:
                 best, top = value, key
-        return High(best, text, texts, others)
+        return MaxValue(best, text, texts, others)
 
-    def joined(self, reported: Any) -> "High":
-        """The highest value including a value that another executor reported, in the form of `value`."""
-        theirs = begun(reported)
-        return High(
-            highest(self.best, theirs.best), max(self.text, theirs.text),
+    def include_cursor(self, reported: Any) -> "MaxValue":
+        """Return the maximum including a cursor that another node reported, in the form of `to_cursor`."""
+        theirs = resume_maximum(reported)
+        return MaxValue(
+            pick_higher(self.best, theirs.best), max(self.text, theirs.text),
             max(self.texts, theirs.texts), max(self.others, theirs.others),
         )  # fmt: skip
 
-    def value(self, *, text: bool) -> Any:
-        """The cursor that these values suggest. `text`: the previous cursor shows that the column holds text."""
-        if not self.text or not (text or (self.texts >= MANY and self.texts > self.others)):
+    def to_cursor(self, *, text: bool) -> Any:
+        """Return the cursor that these values suggest. `text`: the previous cursor shows that the column holds text."""
+        if not self.text or not (text or (self.texts >= MIN_TEXT_VALUES and self.texts > self.others)):
             return self.best
         return self.text if is_text(self.text) else {"text": self.text}
 
 
-def begun(high: Any) -> High:
-    """Continue from a highest value in the form of `High.value`.
+def resume_maximum(cursor: Any) -> MaxValue:
+    """Continue from a cursor in the form of `MaxValue.to_cursor`.
 
-    The number of values that it represents is unknown. It counts as MANY, so that a few remaining values of another
-    domain do not outvote it.
+    The number of values that it represents is unknown. It counts as MIN_TEXT_VALUES, so that a few remaining values of
+    another domain do not outvote it.
     """
-    if is_text(high):
-        return High(high, plain(high), texts=MANY if of_texts(high) else 0)
-    return High() if parse(high) is None else High(high, others=MANY)
+    if is_text(cursor):
+        return MaxValue(cursor, unwrap_cursor(cursor), texts=MIN_TEXT_VALUES if is_text_cursor(cursor) else 0)
+    return MaxValue() if to_sort_key(cursor) is None else MaxValue(cursor, others=MIN_TEXT_VALUES)
 
 
-def later(known: Any, reported: Any) -> Any:
-    """The highest value of a shard after a new report: the higher one, or the newer one if the domains differ.
+def merge_reported(known: Any, reported: Any) -> Any:
+    """Return the highest value of a shard after a new report: the higher one, or the newer if the domains differ.
 
-    A mark for a missing value never replaces a value of another domain just because it is newer.
+    A marker for a missing value never replaces a value of another domain just because it is newer.
     """
-    old, new = parse(known), parse(reported)
+    old, new = to_sort_key(known), to_sort_key(reported)
     differ = old is not None and new is not None and old[0] != new[0]
-    return reported if differ and (of_texts(reported) or not is_text(reported)) else highest(known, reported)
+    return (
+        reported
+        if differ and (is_text_cursor(reported) or not is_text(reported))
+        else pick_higher(known, reported)
+    )
 
 
-def cursor_after(before: Any, highs: Iterable[Any]) -> Any:
-    """The cursor after a run. `before`: the previous cursor. `highs`: the highest values that the shards reported."""
-    found = [high for high in highs if parse(high) is not None]
+def advance_cursor(before: Any, maxima: Iterable[Any]) -> Any:
+    """Return the cursor after a run. `before`: the previous cursor. `maxima`: the highest value of each shard."""
+    comparable = [maximum for maximum in maxima if to_sort_key(maximum) is not None]
     best = before
-    for high in found:
-        best = highest(best, high)
-    texts = sum(map(of_texts, found))
-    if is_text(best) or not (of_texts(before) or (texts >= MANY and 2 * texts > len(found))):
+    for maximum in comparable:
+        best = pick_higher(best, maximum)
+    texts = sum(map(is_text_cursor, comparable))
+    if is_text(best) or not (
+        is_text_cursor(before) or (texts >= MIN_TEXT_VALUES and 2 * texts > len(comparable))
+    ):
         return best
-    values = (plain(high) for high in (before, *found))
-    top = max(text for text in values if isinstance(text, str) and not is_mark(text))
+    values = (unwrap_cursor(maximum) for maximum in (before, *comparable))
+    top = max(text for text in values if isinstance(text, str) and not is_null_marker(text))
     return top if is_text(top) else {"text": top}
 
 
-def of_texts(cursor: Any) -> bool:
-    """Whether a cursor shows that its column holds text: the cursor is text and not a missing-value mark."""
-    return is_text(cursor) and not is_mark(plain(cursor))
+def is_text_cursor(cursor: Any) -> bool:
+    """Check whether a cursor shows that its column holds text: it is text, and not a marker for a missing value."""
+    return is_text(cursor) and not is_null_marker(unwrap_cursor(cursor))
 
 
 def is_text(value: Any) -> bool:
-    """Whether a value or a cursor is in the domain of text."""
-    key = parse(value)
+    """Check whether a value or a cursor is in the domain of text."""
+    key = to_sort_key(value)
     return key is not None and key[0] == STRING

@@ -6,7 +6,7 @@
     await check_transform(MyTransform, options, records)
 
 They raise AssertionError with the rule that the plugin breaks. They use the plugin as a node does: a fresh instance
-for each plan, shard and publish, options as an instance of `Options`, positions and plans encoded as JSON.
+for each plan, shard and publish, options as an instance of `OptionsT`, positions and plans encoded as JSON.
 
 A plugin that reads or writes files needs `roots`. One that uses `context.http` needs `http`, a function that returns an
 open aiohttp.ClientSession.
@@ -45,9 +45,9 @@ from collect_node.plugin import (
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.tree import Tree
 
-TASK = "contract"
-RUN, LATER = "2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z"
-_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
+TASK_ID = "contract"
+FIRST_RUN, SECOND_RUN = "2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z"
+_SHARD_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
 class FolderRoots:
@@ -58,12 +58,12 @@ class FolderRoots:
 
     def resolve(self, path: str) -> Path:
         _, _, relative = path.rpartition(":")
-        found = (self._base / relative).resolve()
-        if not found.is_relative_to(self._base):
+        resolved = (self._base / relative).resolve()
+        if not resolved.is_relative_to(self._base):
             raise Permanent(f"path {path!r} leads out of its root", code="path")
-        return found
+        return resolved
 
-    def tree(self, path: str) -> tuple[Tree, str]:
+    def open_tree(self, path: str) -> tuple[Tree, str]:
         return Tree(self._base), path.rpartition(":")[2]
 
 
@@ -77,7 +77,7 @@ class FreeBudget:
         self.taken += amount
 
 
-class Counters:
+class MemoryMetrics:
     """The counters of a plugin, kept in memory."""
 
     def __init__(self) -> None:
@@ -100,15 +100,13 @@ class MemoryCache:
         self.entries |= {(kind, key): value for key, value in entries.items()}
 
 
-def plugin_context(
-    options: Any, *, roots: Any = None, http: Callable[[], Any] | None = None
-) -> PluginContext:
-    """A context for one plugin instance, with no rate limit and no log."""
+def make_context(options: Any, *, roots: Any = None, http: Callable[[], Any] | None = None) -> PluginContext:
+    """Build a context for one plugin instance, with no rate limit and no log. Arguments: as for `check_source`."""
     return PluginContext(
         options=options,
         roots=roots,
         budget=FreeBudget(),
-        metrics=Counters(),
+        metrics=MemoryMetrics(),
         clock=time.time,
         log=lambda *_, **__: None,
         http=http,
@@ -116,12 +114,12 @@ def plugin_context(
     )
 
 
-def multiset(records: Sequence[Record]) -> Mapping[bytes, int]:
-    """The records as a multiset, to compare them in any order."""
+def count_records(records: Sequence[Record]) -> Mapping[bytes, int]:
+    """Count how often each record occurs, to compare lists of records in any order."""
     return collections.Counter(msgspec.json.encode(record, order="deterministic") for record in records)
 
 
-async def check_collector(
+async def check_source(
     make: Callable[[], Source],
     options: Any,
     *,
@@ -131,32 +129,41 @@ async def check_collector(
     expected: Sequence[Record] | None = None,
     sizes: Sequence[int] = (1, 7, 1000),
 ) -> list[Record]:
-    """Check a collector: plan the run, collect every shard, resume from every batch boundary. Returns all records.
+    """Check a source: plan the run, collect every shard, and resume after every batch. Return all records.
 
-    `expected`: the records that the request must give, in any order. `sizes`: batch sizes to try. Small batches
-    have many boundaries to resume from.
+    Args:
+        make: The class of the source, or a function that creates an instance.
+        options: An instance of its `Options`.
+        roots: `FolderRoots`, if it reads files.
+        http: Returns an open aiohttp.ClientSession, if it uses `context.http`.
+        request: What to collect. Default: a full run.
+        expected: The records that the request must give, in any order.
+        sizes: The batch sizes to try, in records. Small batches give many positions to resume from.
+
     """
     kind = type(make())
     assert (fault := find_fault(kind, Source)) is None, f"shape: {fault}"
-    request = request or CollectRequest(task=TASK, run=RUN)
+    request = request or CollectRequest(task=TASK_ID, run=FIRST_RUN)
     assert request.mode in kind.modes, f"modes: {request.mode!r} is not among them"
-    suite = _CollectorSuite(make, plugin_context(options, roots=roots, http=http), request)
-    plans = await suite.plan(sharded=kind.sharded)
+    suite = _SourceSuite(make, make_context(options, roots=roots, http=http), request)
+    plans = await suite.check_plan(sharded=kind.sharded)
     if not kind.replayable:
         return await suite.check_queue(plans[0], sizes[0], expected)
-    found: list[Record] = []
+    all_records: list[Record] = []
     for plan in plans:
         whole = [await suite.check_shard(plan, size) for size in sizes]
         for size, records in zip(sizes, whole, strict=True):
             assert records == whole[0], (
                 f"shard {plan.key}: batch size {size} gives other records than batch size {sizes[0]}"
             )
-        found += whole[0]
+        all_records += whole[0]
     if expected is not None:
-        assert multiset(found) == multiset(expected), "the records of all shards differ from `expected`"
-    if kind.limits_own_rate and found:
+        assert count_records(all_records) == count_records(expected), (
+            "the records of all shards differ from `expected`"
+        )
+    if kind.limits_own_rate and all_records:
         assert suite.budget.taken, "collect: with limits_own_rate = True it must await context.budget.take()"
-    return found
+    return all_records
 
 
 async def check_failure(
@@ -167,16 +174,18 @@ async def check_failure(
     http: Callable[[], Any] | None = None,
     request: CollectRequest | None = None,
 ) -> CollectError:
-    """Check that a collector whose source cannot be read raises Permanent or Retryable. Returns that error.
+    """Check that a source which cannot be read raises `Permanent` or `Retryable`, and return that error.
 
-    Users read its text. Any other exception is shown to them as a fault of the plugin.
+    Users read its text; any other exception is shown as a fault of the plugin. Arguments: as for `check_source`.
     """
-    suite = _CollectorSuite(
-        make, plugin_context(options, roots=roots, http=http), request or CollectRequest(task=TASK, run=RUN)
+    suite = _SourceSuite(
+        make,
+        make_context(options, roots=roots, http=http),
+        request or CollectRequest(task=TASK_ID, run=FIRST_RUN),
     )
     try:
-        for plan in await suite.plan(sharded=True):
-            await suite.collect(plan, None, 1000)
+        for plan in await suite.check_plan(sharded=True):
+            await suite.collect_batches(plan, None, 1000)
     except CollectError as error:
         return error
     raise AssertionError("the source cannot be read, but the collector raises nothing")
@@ -185,40 +194,47 @@ async def check_failure(
 async def check_transform(
     make: Callable[[], Transform], options: Any, records: Sequence[Record]
 ) -> list[Record]:
-    """Check a transform: it keeps the positions, is repeatable, and leaves its input alone. Returns the new
-    records.
+    """Check that a transform keeps positions, is repeatable, and leaves its input alone. Return the new records.
+
+    Args:
+        make: The class of the transform, or a function that creates an instance.
+        options: An instance of its `Options`.
+        records: The input.
+
     """
     kind = type(make())
     assert (fault := find_fault(kind, Transform)) is None, f"shape: {fault}"
     batch = Batch(stream="", records=copy.deepcopy(list(records)), start=None, end=len(records))
-    found = []
+    results = []
     for _ in range(2):
         transform = make()
-        await transform.initialize(plugin_context(options))
-        found.append(transform.apply(batch))
+        await transform.initialize(make_context(options))
+        results.append(transform.apply(batch))
         assert batch.records == list(records), (
             "apply: it changes the records that it gets; it must make new ones"
         )
-    assert (found[0].start, found[0].end) == (batch.start, batch.end), "apply: it must keep the positions"
-    assert found[0] == found[1], "apply: it gives something else the second time"
-    return found[0].records
+    assert (results[0].start, results[0].end) == (batch.start, batch.end), "apply: it must keep the positions"
+    assert results[0] == results[1], "apply: it gives something else the second time"
+    return results[0].records
 
 
-class _CollectorSuite:
+class _SourceSuite:
     def __init__(self, make: Callable[[], Source], context: PluginContext, request: CollectRequest) -> None:
         self._make = make
         self._context = context
         self._request = request
         self.budget = cast("FreeBudget", context.budget)
 
-    async def plan(self, *, sharded: bool) -> list[ShardPlan]:
-        plans = await self._planned()
-        assert await self._planned() == plans, (
+    async def check_plan(self, *, sharded: bool) -> list[ShardPlan]:
+        plans = await self._make_plan()
+        assert await self._make_plan() == plans, (
             "plan: the same request gives another plan the second time, so no other node could continue the run"
         )
         keys = [plan.key for plan in plans]
         assert len(set(keys)) == len(keys), f"plan: shard keys are not unique: {keys}"
-        assert all(_KEY.fullmatch(key) for key in keys), f"plan: shard keys must match {_KEY.pattern}: {keys}"
+        assert all(_SHARD_KEY.fullmatch(key) for key in keys), (
+            f"plan: shard keys must match {_SHARD_KEY.pattern}: {keys}"
+        )
         assert all(plan.weight > 0 for plan in plans), "plan: weights must be above 0"
         if not sharded and self._request.range is None:
             assert [(p.key, p.start, p.end) for p in plans] == [("0", None, None)], (
@@ -226,86 +242,99 @@ class _CollectorSuite:
             )
         return plans
 
-    async def _planned(self) -> list[ShardPlan]:
-        collector = self._make()
-        await collector.initialize(self._context)
-        plans = [_stored(plan, ShardPlan) for plan in await collector.plan(self._request)]
-        await collector.shutdown()
-        await collector.shutdown()
+    async def _make_plan(self) -> list[ShardPlan]:
+        source = self._make()
+        await source.initialize(self._context)
+        plans = [_round_trip(plan, ShardPlan) for plan in await source.plan(self._request)]
+        await source.shutdown()
+        await source.shutdown()
         return plans
 
     async def check_shard(self, plan: ShardPlan, size: int) -> list[Record]:
-        """The records of one shard. Checks that positions chain and that the shard resumes after each batch."""
-        await self._cancel(plan, size)
-        batches = await self.collect(plan, None, size)
+        """Return the records of one shard. Check that positions chain, and that the shard resumes after each batch."""
+        await self._check_cancellation(plan, size)
+        batches = await self.collect_batches(plan, None, size)
         records = [record for batch in batches for record in batch.records]
         rest = list(records)
         for batch in batches:
             rest = rest[len(batch.records) :]
-            again = await self.collect(plan, _stored(batch.end, Any), size)
-            resumed = [record for one in again for record in one.records]
+            again = await self.collect_batches(plan, _round_trip(batch.end, Any), size)
+            resumed = [record for resumed_batch in again for record in resumed_batch.records]
             assert resumed == rest, (
                 f"shard {plan.key}: resuming from {batch.end!r} does not give the remaining records"
             )
         return records
 
-    async def _cancel(self, plan: ShardPlan, size: int) -> None:
-        """A task may be cancelled after any batch. The collector then releases what it holds, without an error."""
-        collector = self._make()
-        await collector.initialize(self._context)
-        stream: Any = collector.collect(CollectContext(request=self._request, shard=plan, batch_records=size))
+    async def _check_cancellation(self, plan: ShardPlan, size: int) -> None:
+        """Check that the source can be cancelled after a batch, and then shuts down without an error."""
+        source = self._make()
+        await source.initialize(self._context)
+        stream: Any = source.collect(CollectContext(request=self._request, shard=plan, batch_records=size))
         await anext(stream, None)
         await stream.aclose()
-        await collector.shutdown()
+        await source.shutdown()
 
     async def check_queue(
         self, plan: ShardPlan, size: int, expected: Sequence[Record] | None
     ) -> list[Record]:
-        """The records of a queue-like source. Checks that only unacknowledged records are delivered again."""
-        first = await self.collect(plan, None, size)
-        found = _records(first)
-        assert expected is None or multiset(found) == multiset(expected), "the records differ from `expected`"
-        second = await self.collect(plan, None, size, acknowledged=1)
-        assert multiset(_records(second)) == multiset(found), "what is not acknowledged must come again"
-        third = await self.collect(plan, None, size, acknowledged=len(second))
-        rest = multiset(_records(second[1:]))
-        assert multiset(_records(third)) == rest, (
+        """Return the records of a queue. Check that only unacknowledged records are delivered again."""
+        first = await self.collect_batches(plan, None, size)
+        records = _list_records(first)
+        assert expected is None or count_records(records) == count_records(expected), (
+            "the records differ from `expected`"
+        )
+        second = await self.collect_batches(plan, None, size, acknowledged=1)
+        assert count_records(_list_records(second)) == count_records(records), (
+            "what is not acknowledged must come again"
+        )
+        third = await self.collect_batches(plan, None, size, acknowledged=len(second))
+        rest = count_records(_list_records(second[1:]))
+        assert count_records(_list_records(third)) == rest, (
             "what is acknowledged must not come again, everything else must"
         )
-        assert await self.collect(plan, None, size) == [], "what is acknowledged must not come again"
-        return found
+        assert await self.collect_batches(plan, None, size) == [], "what is acknowledged must not come again"
+        return records
 
-    async def collect(
+    async def collect_batches(
         self, plan: ShardPlan, resume: Position, size: int, *, acknowledged: int = 0
     ) -> list[Batch]:
-        """`acknowledged`: how many batches the sinks have stored."""
-        collector = self._make()
-        await collector.initialize(self._context)
+        """Collect a shard. `acknowledged`: how many batches the sinks have stored."""
+        source = self._make()
+        await source.initialize(self._context)
         position, batches = resume, []
         context = CollectContext(request=self._request, shard=plan, resume=resume, batch_records=size)
-        async for batch in collector.collect(context):
-            assert _same(batch.start, position), (
+        async for batch in source.collect(context):
+            assert _is_same_position(batch.start, position), (
                 f"shard {plan.key}: a batch starts at {batch.start!r}; it must start at {position!r}"
             )
-            assert not (batch.records and _same(batch.end, batch.start)), (
+            assert not (batch.records and _is_same_position(batch.end, batch.start)), (
                 f"shard {plan.key}: a batch has records but does not move the position {batch.end!r}"
             )
             msgspec.json.encode(batch.records)
             position = batch.end
             batches.append(batch)
         if stored := batches[:acknowledged]:
-            await collector.acknowledge(stored[-1].end)
-        await collector.shutdown()
-        await collector.shutdown()
+            await source.acknowledge(stored[-1].end)
+        await source.shutdown()
+        await source.shutdown()
         return batches
 
 
-def _records(batches: Sequence[Batch]) -> list[Record]:
+def _list_records(batches: Sequence[Batch]) -> list[Record]:
     return [record for batch in batches for record in batch.records]
 
 
-class Target(msgspec.Struct, kw_only=True):
-    """An empty target for a sink. `stored()`: the published records there. `stored` None: the sink keeps none."""
+class SinkTarget(msgspec.Struct, kw_only=True):
+    """An empty destination for one check of a sink.
+
+    Attributes:
+        options: An instance of the sink's `Options` that points to the destination.
+        stored: Returns the published records in it. None if the sink keeps none.
+        roots: `FolderRoots`, if the sink writes files.
+        key: The fields that identify a record, for mode "upsert".
+        mode: The write mode to check.
+
+    """
 
     options: Any
     stored: Callable[[], list[Record]] | None
@@ -314,27 +343,33 @@ class Target(msgspec.Struct, kw_only=True):
     mode: str = "append"
 
 
-async def check_sink(make: Callable[[], Sink], target: Callable[[str], Target], *, seeds: int = 20) -> None:
-    """Check a sink: commits, crashes, races, publishes. `target(name)` returns an empty target for each check.
+async def check_sink(
+    make: Callable[[], Sink], target: Callable[[str], SinkTarget], *, seeds: int = 20
+) -> None:
+    """Check a sink: commits, crashes, two writers at once, publishing, and later runs.
 
-    `seeds`: how many random interleavings of two writers to try. A failure names its seed.
+    Args:
+        make: The class of the sink, or a function that creates an instance.
+        target: Returns a new, empty destination for the check with the given name.
+        seeds: How many random interleavings of two writers to try. A failure names its seed.
+
     """
     kind = type(make())
     assert (fault := find_fault(kind, Sink)) is None, f"shape: {fault}"
     first = target("chain")
     assert first.mode in kind.modes, f"modes: {first.mode!r} is not among them"
-    await _SinkSuite(make, first).chain()
-    await _SinkSuite(make, target("crash")).crash()
-    await _SinkSuite(make, target("empty")).empty()
-    await _SinkSuite(make, target("later")).later()
+    await _SinkSuite(make, first).check_checkpoints()
+    await _SinkSuite(make, target("crash")).check_crash()
+    await _SinkSuite(make, target("empty")).check_empty_shards()
+    await _SinkSuite(make, target("later")).check_second_run()
     if kind.effect is Effect.EXACTLY_ONCE:
-        await _SinkSuite(make, target("compare-and-set")).compare_and_set()
+        await _SinkSuite(make, target("compare-and-set")).check_compare_and_set()
         for seed in range(seeds):
-            await _SinkSuite(make, target(f"race-{seed}")).race(random.Random(seed), f"seed {seed}")
+            await _SinkSuite(make, target(f"race-{seed}")).check_race(random.Random(seed), f"seed {seed}")
 
 
-def made_up(count: int) -> list[Record]:
-    """Synthetic records with a unique `id` and values of several types."""
+def make_records(count: int) -> list[Record]:
+    """Make synthetic records with a unique `id` and values of several types."""
     return [{"id": number, "text": f'a "{number}",\nb', "half": number / 2} for number in range(1, count + 1)]
 
 
@@ -351,17 +386,17 @@ class _Writer:
         self._position: Position = None
         self._written = 0
 
-    async def step(self) -> bool:
+    async def run_step(self) -> bool:
         """Perform one operation. Returns False when the shard is done."""
         records = self._suite.records
         if self._sink is None:
-            self._sink, self._position = await self._suite.opened()
+            self._sink, self._position = await self._suite.open_sink()
             self._written = self._position or 0
         elif self._written < len(records) and (
             self._written == (self._position or 0) or self._chance.random() < 0.5
         ):
             end = min(self._written + self._chance.randint(1, 5), len(records))
-            await self._sink.write(_batch(records, self._written, end))
+            await self._sink.write(_make_batch(records, self._written, end))
             self._written = end
         elif self._written > (self._position or 0):
             await self._commit(self._sink)
@@ -380,117 +415,119 @@ class _Writer:
 
 
 class _SinkSuite:
-    def __init__(self, make: Callable[[], Sink], target: Target) -> None:
+    def __init__(self, make: Callable[[], Sink], target: SinkTarget) -> None:
         self._make = make
         self._target = target
-        self.records = made_up(40)
+        self.records = make_records(40)
 
-    async def made(self) -> Sink:
+    async def create_sink(self) -> Sink:
         sink = self._make()
-        await sink.initialize(plugin_context(self._target.options, roots=self._target.roots))
+        await sink.initialize(make_context(self._target.options, roots=self._target.roots))
         return sink
 
-    async def opened(self, run: str = RUN) -> tuple[Sink, Position]:
-        sink = await self.made()
+    async def open_sink(self, run: str = FIRST_RUN) -> tuple[Sink, Position]:
+        sink = await self.create_sink()
         target = self._target
         self.checkpoint = await sink.open(
-            SinkContext(task=TASK, run=run, shard="0000", key=target.key, mode=target.mode)
+            SinkContext(task=TASK_ID, run=run, shard="0000", key=target.key, mode=target.mode)
         )
         return sink, self.checkpoint.position
 
-    async def chain(self) -> None:
-        """The checkpoint survives a new instance. Publishing is idempotent, on any instance."""
-        sink, position = await self.opened()
+    async def check_checkpoints(self) -> None:
+        """Check that the checkpoint survives a new instance, and that publishing is idempotent on any instance."""
+        sink, position = await self.open_sink()
         assert position is None, f"open: a new shard has the position {position!r}; it must be None"
-        await sink.write(_batch(self.records, 0, 10))
-        await sink.write(_batch(self.records, 10, 25))
+        await sink.write(_make_batch(self.records, 0, 10))
+        await sink.write(_make_batch(self.records, 10, 25))
         max_cursor = "2013-03-01T00:00:00Z"
         await sink.commit(None, Checkpoint(25, max_cursor=max_cursor))
         await sink.commit(25, Checkpoint(30, max_cursor=max_cursor))
         await sink.shutdown()
-        sink, position = await self.opened()
+        sink, position = await self.open_sink()
         if self._make().effect is Effect.EXACTLY_ONCE:
             assert position == 30, f"open: the position is {position!r}; the last commit stored 30"
             count, cursor = self.checkpoint.committed_records, self.checkpoint.max_cursor
             assert not sink.verifiable or None not in (count, cursor), "open: the checkpoint is incomplete"
             assert count in (None, 25), f"open: committed_records is {count}; the sink stored 25 records"
             assert cursor in (None, max_cursor), f"open: max_cursor is {cursor!r}, not {max_cursor!r}"
-        await sink.write(_batch(self.records, 30, 40))
+        await sink.write(_make_batch(self.records, 30, 40))
         await sink.commit(position, Checkpoint(40))
         await sink.shutdown()
         await sink.shutdown()
-        await self.published(self.records[:25] + self.records[30:], "chain")
-        await self.published(self.records[:25] + self.records[30:], "published again")
+        await self.check_published(self.records[:25] + self.records[30:], "chain")
+        await self.check_published(self.records[:25] + self.records[30:], "published again")
 
-    async def crash(self) -> None:
-        """Records that were written but not committed leave no trace, with or without a shutdown."""
-        sink, _ = await self.opened()
-        await sink.write(_batch(self.records, 0, 20))
+    async def check_crash(self) -> None:
+        """Check that records that were written but not committed leave no trace, with or without a shutdown."""
+        sink, _ = await self.open_sink()
+        await sink.write(_make_batch(self.records, 0, 20))
         await sink.shutdown()
-        sink, position = await self.opened()
+        sink, position = await self.open_sink()
         assert position is None, f"open: nothing was committed, but the position is {position!r}"
-        await sink.write(_batch(self.records, 0, 10))
+        await sink.write(_make_batch(self.records, 0, 10))
         await sink.commit(None, Checkpoint(10))
-        await sink.write(_batch(self.records, 10, 20))  # the process dies here
-        rest, position = await self.opened()
-        await rest.write(_batch(self.records, position or 0, 40))
+        await sink.write(_make_batch(self.records, 10, 20))  # the process dies here
+        rest, position = await self.open_sink()
+        await rest.write(_make_batch(self.records, position or 0, 40))
         await rest.commit(position, Checkpoint(40))
         await rest.shutdown()
         await sink.shutdown()
-        await self.published(self.records, "after a crash")
+        await self.check_published(self.records, "after a crash")
 
-    async def empty(self) -> None:
-        """Publishing accepts a shard without records, and a shard that was never opened."""
-        sink, _ = await self.opened()
+    async def check_empty_shards(self) -> None:
+        """Check that publishing accepts a shard without records, and a shard that was never opened."""
+        sink, _ = await self.open_sink()
         await sink.commit(None, Checkpoint(5))
         await sink.shutdown()
-        await self.published([], "empty", shards=("0000", "0001"))
+        await self.check_published([], "empty", shards=("0000", "0001"))
 
-    async def later(self) -> None:
-        """A later run appends its records, replaces the previous run, or replaces the records with the same key."""
+    async def check_second_run(self) -> None:
+        """Check that a later run appends its records, replaces the previous run, or replaces those with the same
+        key.
+        """
         old, new = self.records[:20], [{**record, "text": "new"} for record in self.records[10:30]]
         kept = {"append": old, "replace": [], "upsert": old[:10]}[self._target.mode]
-        for run, records, expected in ((RUN, old, old), (LATER, new, kept + new)):
-            sink, _ = await self.opened(run)
-            await sink.write(_batch(records, 0, 20))
+        for run, records, expected in ((FIRST_RUN, old, old), (SECOND_RUN, new, kept + new)):
+            sink, _ = await self.open_sink(run)
+            await sink.write(_make_batch(records, 0, 20))
             await sink.commit(None, Checkpoint(20))
             await sink.shutdown()
-            await self.published(expected, f"run {run}", run=run)
+            await self.check_published(expected, f"run {run}", run=run)
 
-    async def compare_and_set(self) -> None:
-        """A second commit from one position stores nothing and raises PositionMoved with the new position."""
-        first, _ = await self.opened()
-        second, _ = await self.opened()
-        await first.write(_batch(self.records, 0, 20))
-        await second.write(_batch(self.records, 0, 15))
+    async def check_compare_and_set(self) -> None:
+        """Check that a second commit from one position stores nothing, and raises PositionMoved with the new one."""
+        first, _ = await self.open_sink()
+        second, _ = await self.open_sink()
+        await first.write(_make_batch(self.records, 0, 20))
+        await second.write(_make_batch(self.records, 0, 15))
         await first.commit(None, Checkpoint(20))
-        await _moved(second, None, 15, to=20)
+        await _expect_position_moved(second, None, 15, to=20)
         await second.shutdown()
-        late, position = await self.opened()
+        late, position = await self.open_sink()
         assert position == 20, f"open: the position is {position!r}; the successful commit stored 20"
-        await late.write(_batch(self.records, 20, 40))
-        await _moved(late, None, 40, to=20)
+        await late.write(_make_batch(self.records, 20, 40))
+        await _expect_position_moved(late, None, 40, to=20)
         await late.shutdown()
-        await first.write(_batch(self.records, 20, 40))
+        await first.write(_make_batch(self.records, 20, 40))
         await first.commit(20, Checkpoint(40))
         await first.shutdown()
-        await self.published(self.records, "compare-and-set")
+        await self.check_published(self.records, "compare-and-set")
 
-    async def race(self, chance: random.Random, name: str) -> None:
-        """Two executors of one shard, interleaved at random, store each record exactly once."""
+    async def check_race(self, chance: random.Random, name: str) -> None:
+        """Check that two executors of one shard, interleaved at random, store each record exactly once."""
         writers = [_Writer(self, chance), _Writer(self, chance)]
         while writers:
             writer = chance.choice(writers)
-            if not await writer.step():
+            if not await writer.run_step():
                 writers.remove(writer)
-        await self.published(self.records, name)
+        await self.check_published(self.records, name)
 
-    async def published(
-        self, expected: list[Record], name: str, shards: Sequence[str] = ("0000",), run: str = RUN
+    async def check_published(
+        self, expected: list[Record], name: str, shards: Sequence[str] = ("0000",), run: str = FIRST_RUN
     ) -> None:
-        sink = await self.made()
+        sink = await self.create_sink()
         summary = RunSummary(
-            task=TASK,
+            task=TASK_ID,
             run=run,
             shards=shards,
             records=len(expected),
@@ -501,35 +538,35 @@ class _SinkSuite:
         await sink.shutdown()
         if self._target.stored is None:
             return
-        found = multiset(self._target.stored())
-        wanted = multiset(expected)
+        stored = count_records(self._target.stored())
+        wanted = count_records(expected)
         if self._make().effect is Effect.EXACTLY_ONCE:
-            assert found == wanted, f"{name}: {sum(found.values())} records stored, {len(expected)} written"
+            assert stored == wanted, f"{name}: {sum(stored.values())} records stored, {len(expected)} written"
         else:
-            missing = [record for record in wanted if record not in found]
+            missing = [record for record in wanted if record not in stored]
             assert not missing, f"{name}: {len(missing)} records are missing"
 
 
-async def _moved(sink: Sink, expected: Position, wanted: Position, *, to: Position) -> None:
+async def _expect_position_moved(sink: Sink, expected: Position, wanted: Position, *, to: Position) -> None:
     try:
         await sink.commit(expected, Checkpoint(wanted))
     except PositionMoved as moved:
-        found = moved.position
+        reported = moved.position
     else:
         raise AssertionError(f"commit: accepted from {expected!r}, but the position is {to!r}")
-    assert found == to, f"commit: PositionMoved names {found!r}, but the position is {to!r}"
+    assert reported == to, f"commit: PositionMoved names {reported!r}, but the position is {to!r}"
 
 
-def _batch(records: list[Record], start: int, end: int) -> Batch:
+def _make_batch(records: list[Record], start: int, end: int) -> Batch:
     return Batch(
         stream="", records=[dict(record) for record in records[start:end]], start=start or None, end=end
     )
 
 
-def _stored(value: Any, kind: Any) -> Any:
-    """The value after the JSON encoding in which a node stores it."""
+def _round_trip(value: Any, kind: Any) -> Any:
+    """Return the value after the JSON encoding in which a node stores it."""
     return msgspec.json.decode(msgspec.json.encode(value), type=kind)
 
 
-def _same(one: Position, other: Position) -> bool:
-    return bool(_stored(one, Any) == _stored(other, Any))
+def _is_same_position(first: Position, second: Position) -> bool:
+    return bool(_round_trip(first, Any) == _round_trip(second, Any))

@@ -18,38 +18,38 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO
 
-MOST_LINKS = 40
-PATIENCE = 60.0
-"""The time limit of `find`, in seconds."""
-_MAGIC = re.compile(r"[*?\[]")
-_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-_FILE = (
+MAX_LINKS = 40
+SEARCH_TIMEOUT = 60.0
+"""The time limit of `Tree.find_files`, in seconds."""
+_WILDCARD = re.compile(r"[*?\[]")
+_FOLDER_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_FILE_FLAGS = (
     os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
 )  # opening a pipe must not wait for a writer
 
 
-OF_A_NODE = ("cluster.key", "archive.sqlite")
+DATA_DIR_FILES = ("cluster.key", "archive.sqlite")
 """A folder with these files is the data directory of a node. No task may enter it."""
-RESERVED = ("cluster.key", "node.toml")
+RESERVED_NAMES = ("cluster.key", "node.toml")
 """Names that no task may create. The first could lock tasks out of a root; a node reads the second at startup."""
 
 
-class Outside(PermissionError):
+class OutsideRoot(PermissionError):
     """The path leads out of the root, or to a node's own files."""
 
 
-class Folder:
+class OpenFolder:
     """An open folder. No method opens anything through a link. All raise OSError. Names have one part."""
 
     def __init__(self, descriptor: int, private: Sequence[Path] = ()) -> None:
         self.descriptor = descriptor
         self._private = private
-        if all(os.access(name, os.F_OK, dir_fd=descriptor) for name in OF_A_NODE):
+        if all(os.access(name, os.F_OK, dir_fd=descriptor) for name in DATA_DIR_FILES):
             self.close()
-            raise Outside(errno.EACCES, "is the data directory of a node")
+            raise OutsideRoot(errno.EACCES, "is the data directory of a node")
         if private and self._is_private("."):
             self.close()
-            raise Outside(errno.EACCES, "belongs to this node")
+            raise OutsideRoot(errno.EACCES, "belongs to this node")
 
     def __del__(self) -> None:
         self.close()
@@ -60,48 +60,50 @@ class Folder:
             os.close(descriptor)
 
     def open(self, name: str) -> IO[bytes]:
-        """An ordinary file, to be read without a buffer."""
-        descriptor = os.open(name, _FILE, dir_fd=self.descriptor)
+        """Open an ordinary file for unbuffered reading."""
+        descriptor = os.open(name, _FILE_FLAGS, dir_fd=self.descriptor)
         try:
             file = os.fdopen(descriptor, "rb", buffering=0)
         except IsADirectoryError:
             os.close(descriptor)
             raise
-        found = os.fstat(file.fileno())
-        if not stat.S_ISREG(found.st_mode):
+        status = os.fstat(file.fileno())
+        if not stat.S_ISREG(status.st_mode):
             file.close()
             raise OSError(errno.EINVAL, "is not an ordinary file", name)
-        if any(_same(path, found) for path in self._private):
+        if any(_is_same_file(path, status) for path in self._private):
             file.close()
-            raise Outside(errno.EACCES, "belongs to this node", name)
+            raise OutsideRoot(errno.EACCES, "belongs to this node", name)
         return file
 
     def require_changeable(self, name: str) -> None:
-        """Raises Outside if the name is reserved, or leads to a private file."""
-        if name in RESERVED or self._is_private(name):
-            raise Outside(errno.EACCES, "belongs to this node", name)
+        """Raise `OutsideRoot` if the name is reserved, or leads to a private file."""
+        if name in RESERVED_NAMES or self._is_private(name):
+            raise OutsideRoot(errno.EACCES, "belongs to this node", name)
 
     def _is_private(self, name: str) -> bool:
         try:
-            found = os.stat(name, dir_fd=self.descriptor)
+            status = os.stat(name, dir_fd=self.descriptor)
         except OSError:
             return False
-        return any(_same(path, found) for path in self._private)
+        return any(_is_same_file(path, status) for path in self._private)
 
-    def folder(self, name: str, *, make: bool = False) -> "Folder":
+    def open_folder(self, name: str, *, make: bool = False) -> "OpenFolder":
+        """Open a subfolder. With `make`, create it if it is missing."""
         if make:
             self.require_changeable(name)
             with contextlib.suppress(FileExistsError):
                 os.mkdir(name, dir_fd=self.descriptor)
                 os.fsync(self.descriptor)
-        return Folder(os.open(name, _FOLDER, dir_fd=self.descriptor), self._private)
+        return OpenFolder(os.open(name, _FOLDER_FLAGS, dir_fd=self.descriptor), self._private)
 
-    def entries(self) -> Iterator[os.DirEntry[str]]:
-        with os.scandir(self.descriptor) as found:
-            yield from found
+    def list_entries(self) -> Iterator[os.DirEntry[str]]:
+        """Yield the files, folders and links in this folder."""
+        with os.scandir(self.descriptor) as entries:
+            yield from entries
 
-    def target(self, name: str) -> str | None:
-        """The target of a link. None if the name is not a link or does not exist."""
+    def read_link(self, name: str) -> str | None:
+        """Return the target of a link; None if the name is not a link or does not exist."""
         try:
             return os.readlink(name, dir_fd=self.descriptor)
         except OSError:
@@ -118,74 +120,74 @@ class Tree:
         self.root, self._private = root, private
 
     def open(self, path: str) -> IO[bytes]:
-        """An ordinary file, to be read without a buffer."""
-        folder, name = self._walk(path)
+        """Open an ordinary file for unbuffered reading."""
+        folder, name = self._walk_path(path)
         with contextlib.closing(folder):
             return folder.open(name)
 
-    def folder(self, path: str, *, make: bool = False) -> Folder:
-        """`make`: create the folder, and those above it, if they are missing."""
-        folder, name = self._walk(path, make=make)
+    def open_folder(self, path: str, *, make: bool = False) -> OpenFolder:
+        """Open a folder. With `make`, create it and its parents if they are missing."""
+        folder, name = self._walk_path(path, make=make)
         if name == ".":
             return folder
         with contextlib.closing(folder):
-            return folder.folder(name, make=make)
+            return folder.open_folder(name, make=make)
 
-    def find(self, pattern: str) -> list[str]:
-        """The files that a path with `* ? [ ] **` matches, sorted.
+    def find_files(self, pattern: str) -> list[str]:
+        """List the files that match a pattern with `* ? [ ] **`, such as `sales/**/*.csv`, sorted.
 
         A name that appears literally in the pattern takes precedence over wildcard matches. Wildcards do not follow
         links to folders or match hidden names. Raises TimeoutError.
         """
-        parts = _parts(pattern)
-        deadline = time.monotonic() + PATIENCE
-        found: set[str] = set()
-        queue = collections.deque([("", _places({0}, parts))])
+        parts = _split_pattern(pattern)
+        deadline = time.monotonic() + SEARCH_TIMEOUT
+        files: set[str] = set()
+        queue = collections.deque([("", _skip_globstars({0}, parts))])
         while queue:
             if time.monotonic() > deadline:
                 raise TimeoutError(
-                    errno.ETIMEDOUT, f"looking for files took more than {PATIENCE:g} seconds", pattern
+                    errno.ETIMEDOUT, f"looking for files took more than {SEARCH_TIMEOUT:g} seconds", pattern
                 )
-            above, places = queue.popleft()
-            for name, is_folder, below in self._matches(above, places, parts):
+            parent, indexes = queue.popleft()
+            for name, is_folder, below in self._match_entries(parent, indexes, parts):
                 if is_folder and (inner := below - {len(parts)}):
-                    queue.append((f"{above}{name}/", inner))
+                    queue.append((f"{parent}{name}/", inner))
                 elif not is_folder and len(parts) in below:
-                    found.add(f"{above}{name}")
-        return sorted(found)
+                    files.add(f"{parent}{name}")
+        return sorted(files)
 
-    def _matches(
-        self, above: str, places: frozenset[int], parts: list[str]
+    def _match_entries(
+        self, parent: str, indexes: frozenset[int], parts: list[str]
     ) -> Iterator[tuple[str, bool, frozenset[int]]]:
-        """The entries of a folder that match so far: name, whether it is a folder, the next places in the pattern.
+        """Yield the entries of a folder that match so far: name, whether it is a folder, the next `indexes`.
 
-        `places`: the parts of the pattern that an entry may match.
+        `indexes`: the parts of the pattern that an entry may match.
         """
         try:
-            folder = self.folder(above)
-        except (FileNotFoundError, NotADirectoryError, Outside):
+            folder = self.open_folder(parent)
+        except (FileNotFoundError, NotADirectoryError, OutsideRoot):
             return
         with contextlib.closing(folder):
-            entries = {entry.name: entry for entry in folder.entries()}
-            exact = {parts[place] for place in places if parts[place] in entries}
+            entries = {entry.name: entry for entry in folder.list_entries()}
+            exact = {parts[index] for index in indexes if parts[index] in entries}
             for name, entry in entries.items():
-                matched = {place + 1 for place in places if _fits(name, parts[place], exact)}
-                literal = any(parts[place - 1] == name for place in matched)
+                matched = {index + 1 for index in indexes if _matches_part(name, parts[index], exact)}
+                literal = any(parts[index - 1] == name for index in matched)
                 is_folder = entry.is_dir(follow_symlinks=False) or (literal and entry.is_dir())
                 if is_folder and not name.startswith("."):
-                    matched |= {place for place in places if parts[place] == "**"}
+                    matched |= {index for index in indexes if parts[index] == "**"}
                 if matched and (is_folder or entry.is_file()):
-                    yield name, is_folder, _places(matched, parts)
+                    yield name, is_folder, _skip_globstars(matched, parts)
 
-    def _walk(self, path: str, *, make: bool = False) -> tuple[Folder, str]:
-        """The folder in which the path ends, and the last name, which is not a link; "." if the path is that folder."""
+    def _walk_path(self, path: str, *, make: bool = False) -> tuple[OpenFolder, str]:
+        """Return the folder in which the path ends, and its last name, which is no link; "." for the folder itself."""
         if make:
             self.root.mkdir(parents=True, exist_ok=True)
-        trail = [Folder(os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC), self._private)]
+        trail = [OpenFolder(os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC), self._private)]
         todo = collections.deque(path.split("/"))
         links = 0
         if path.startswith("/"):
-            raise Outside(errno.EACCES, "lies outside of its root", path)
+            raise OutsideRoot(errno.EACCES, "lies outside of its root", path)
         while todo:
             part = todo.popleft()
             if part in ("", "."):
@@ -193,82 +195,85 @@ class Tree:
             if part == "..":
                 trail.pop()
                 if not trail:
-                    raise Outside(errno.EACCES, "lies outside of its root", path)
-            elif (target := trail[-1].target(part)) is not None:
-                if (links := links + 1) > MOST_LINKS:
+                    raise OutsideRoot(errno.EACCES, "lies outside of its root", path)
+            elif (target := trail[-1].read_link(part)) is not None:
+                if (links := links + 1) > MAX_LINKS:
                     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
                 if target.startswith("/"):
-                    target = self._inner(target, path)
+                    target = self._make_relative(target, path)
                     del trail[1:]
                 todo.extendleft(reversed(target.split("/")))
             elif any(rest not in ("", ".") for rest in todo):
-                trail.append(trail[-1].folder(part, make=make))
+                trail.append(trail[-1].open_folder(part, make=make))
             else:
                 return trail.pop(), part
         return trail.pop(), "."
 
-    def _inner(self, target: str, path: str) -> str:
-        """An absolute target as a path in the root."""
+    def _make_relative(self, target: str, path: str) -> str:
+        """Turn the absolute target of a link into a path in the root."""
         for root in (str(self.root), os.path.realpath(self.root)):
             if target == root or target.startswith(f"{root}/"):
                 return target[len(root) + 1 :]
-        raise Outside(errno.EACCES, "is a link that leads out of its root", path)
+        raise OutsideRoot(errno.EACCES, "is a link that leads out of its root", path)
 
 
-def of_a_node(path: Path) -> bool:
-    """Whether the path is the data directory of a node, or lies in one."""
+def is_in_data_dir(path: Path) -> bool:
+    """Check whether the path is the data directory of a node, or lies in one."""
     real = Path(os.path.realpath(path))
     return any(
-        all(os.path.exists(folder / name) for name in OF_A_NODE)  # noqa: PTH110 -- `Path` raises if a name is too long
+        all(os.path.exists(folder / name) for name in DATA_DIR_FILES)  # noqa: PTH110 -- `Path` raises if a name is too long
         for folder in (real, *real.parents)
     )
 
 
-def _same(path: Path, found: os.stat_result) -> bool:
+def _is_same_file(path: Path, status: os.stat_result) -> bool:
     try:
-        return os.path.samestat(path.stat(), found)
+        return os.path.samestat(path.stat(), status)
     except OSError:
         return False
 
 
 def is_pattern(path: str) -> bool:
-    return _MAGIC.search(path) is not None
+    """Check whether a path contains a wildcard."""
+    return _WILDCARD.search(path) is not None
 
 
-def fixed(path: str) -> str:
-    """The folders of a path up to the first wildcard."""
+def get_fixed_prefix(path: str) -> str:
+    """Return the folders of a path up to the first wildcard: `sales/` for `sales/20*/*.csv`."""
     folders = path.split("/")[:-1]
     count = next((index for index, part in enumerate(folders) if is_pattern(part)), len(folders))
     return "".join(f"{part}/" for part in folders[:count] if part not in ("", "."))
 
 
-def matches(path: str, pattern: str) -> bool:
-    """Whether a path matches a pattern with `* ? [ ] **`, as in `Tree.find`."""
-    parts = _parts(pattern)
-    places = _places({0}, parts)
+def matches_pattern(path: str, pattern: str) -> bool:
+    """Check whether a path matches a pattern with `* ? [ ] **`, as in `Tree.find_files`."""
+    parts = _split_pattern(pattern)
+    indexes = _skip_globstars({0}, parts)
     for name in path.split("/"):
-        ahead = places - {len(parts)}
-        below = {place for place in ahead if parts[place] == "**" and not name.startswith(".")}
-        places = _places(below | {place + 1 for place in ahead if _fits(name, parts[place], set())}, parts)
-    return len(parts) in places
+        ahead = indexes - {len(parts)}
+        below = {index for index in ahead if parts[index] == "**" and not name.startswith(".")}
+        indexes = _skip_globstars(
+            below | {index + 1 for index in ahead if _matches_part(name, parts[index], set())}, parts
+        )
+    return len(parts) in indexes
 
 
-def _parts(pattern: str) -> list[str]:
+def _split_pattern(pattern: str) -> list[str]:
     parts = [part for part in pattern.split("/") if part not in ("", ".")]
     return [*parts, "*"] if parts[-1:] == ["**"] else parts
 
 
-def _places(places: set[int], parts: list[str]) -> frozenset[int]:
-    """Adds the place after each `**`, because `**` may match zero folders."""
-    found = set(places)
-    for place in sorted(places):
-        while place < len(parts) and parts[place] == "**":
-            place += 1  # noqa: PLW2901
-            found.add(place)
-    return frozenset(found)
+def _skip_globstars(indexes: set[int], parts: list[str]) -> frozenset[int]:
+    """Add the index after each `**`, because `**` may match zero folders."""
+    reachable = set(indexes)
+    for index in sorted(indexes):
+        while index < len(parts) and parts[index] == "**":
+            index += 1  # noqa: PLW2901
+            reachable.add(index)
+    return frozenset(reachable)
 
 
-def _fits(name: str, part: str, exact: set[str]) -> bool:
+def _matches_part(name: str, part: str, exact: set[str]) -> bool:
     if part == "**":
         return False
     if part in exact:

@@ -374,7 +374,7 @@ class TaskReader:
         covered = covered_by(self.work, self.effective.generation)
         section = spec.range
         wanted = [section.from_, section.to] if section is not None else None
-        missing = ranges.gaps([(wanted[0], wanted[1])], covered, ordering.parse) if wanted else []
+        missing = ranges.gaps([(wanted[0], wanted[1])], covered, ordering.to_sort_key) if wanted else []
         field = (
             section.field
             if section is not None
@@ -386,10 +386,10 @@ class TaskReader:
             task=str(self.id),
             field=field,
             wanted=wanted,
-            covered=[list(part) for part in ranges.joined(covered, ordering.parse)],
+            covered=[list(part) for part in ranges.joined(covered, ordering.to_sort_key)],
             gaps=[list(part) for part in missing],
-            overlaps=[list(part) for part in ranges.overlaps(covered, ordering.parse)],
-            cursor=ordering.plain(cursor_of(self.work, self.effective.generation)),
+            overlaps=[list(part) for part in ranges.overlaps(covered, ordering.to_sort_key)],
+            cursor=ordering.unwrap_cursor(cursor_of(self.work, self.effective.generation)),
         )
 
     def errors(self) -> list[ErrorEntry]:

@@ -123,7 +123,7 @@ class Held:
     def lost(self) -> bool:
         return boottime() >= self._until
 
-    def check(self) -> None:
+    def require_held(self) -> None:
         if self.lost:
             raise Retryable(
                 "the lock could not be renewed in time; another holder may have it", code="lock-lost"
@@ -152,7 +152,7 @@ class TaskLocks:
         renewal = asyncio.get_running_loop().create_task(self._keep(held, name, ttl))
         try:
             yield held
-            held.check()
+            held.require_held()
         finally:
             renewal.cancel()
             with contextlib.suppress(asyncio.CancelledError):

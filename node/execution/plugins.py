@@ -43,7 +43,13 @@ from node.execution.shared_rate import SharedRate, TenantResources, rate_name
 from node.problems import Refused
 from node.spec.effective import all_keyed
 from node.spec.tenant_grants import grant_remedy, may_use_secret
-from plugins.option_decoding import REMEDY, OptionErrors, list_recipients, refusal, resolve
+from plugins.option_decoding import (
+    HOST_REMEDY,
+    OptionErrors,
+    check_recipients,
+    list_recipients,
+    resolve_options,
+)
 
 _Secret = tuple[str, tuple[str, ...] | None]
 """A value, and the hosts that it is bound to."""
@@ -297,15 +303,17 @@ class JobPlugins:
         given = {key: value for key, value in chosen.items() if key not in words}
         used: dict[str, _Secret] = {}
         try:
-            options = resolve(kind.Options, given, functools.partial(self._secret, used))
+            options = resolve_options(kind.Options, given, functools.partial(self._secret, used))
         except OptionErrors as error:
             raise Permanent(
                 f"{error}; run `collect plugins show {chosen['plugin']}` to see its options", code="options"
             ) from None
         secrets: dict[str, Sequence[str] | None] = {}
         for name, (value, hosts) in used.items():
-            if hosts is not None and (reason := refusal(name, hosts, list_recipients(kind, options))):
-                raise Permanent(f"{reason}; {REMEDY}", code="secret")
+            if hosts is not None and (
+                reason := check_recipients(name, hosts, list_recipients(kind, options))
+            ):
+                raise Permanent(f"{reason}; {HOST_REMEDY}", code="secret")
             secrets[value] = secrets.get(value) or hosts
         return options, secrets
 

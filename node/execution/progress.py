@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Batch, Dropped, Position
-from collect_node.plugin.ordering import begun, of_texts, value_of
+from collect_node.plugin.ordering import get_field, is_text_cursor, resume_maximum
 from node.core.forecast.streams import MOST_STREAMS, counted, is_name
 from node.core.protocol.jobs import Counts, DeadLetter, Report
 from node.execution.dead_letters import DeadLetters, with_digests
@@ -37,8 +37,8 @@ class Progress:
         self._live = Counts()
         self._recurs = bool(plugins.spec.name or plugins.spec.schedule)
         self._streams: dict[str, StreamProfile] = {}
-        self._open_high = self._high = begun(job.high)
-        self._text = of_texts(job.since.value) if job.since else False
+        self._open_high = self._high = resume_maximum(job.high)
+        self._text = is_text_cursor(job.since.value) if job.since else False
         self._held: int | None = None
         self._ready: list[DeadLetter] = []
         self.letters = DeadLetters(
@@ -57,12 +57,12 @@ class Progress:
     @property
     def high(self) -> Any:
         """The highest committed value of the incremental field."""
-        return self._high.value(text=self._text)
+        return self._high.to_cursor(text=self._text)
 
     @property
     def open_high(self) -> Any:
         """The highest value of the incremental field in everything read, committed or not."""
-        return self._open_high.value(text=self._text)
+        return self._open_high.to_cursor(text=self._text)
 
     @property
     def records(self) -> int:
@@ -79,7 +79,10 @@ class Progress:
         if held is not None:
             self._held = held - self.counts.written
         if self._field is not None:
-            self._high, self._open_high = self._high.joined(high), self._open_high.joined(high)
+            self._high, self._open_high = (
+                self._high.include_cursor(high),
+                self._open_high.include_cursor(high),
+            )
 
     def read(self, batch: Batch, step: str) -> None:
         live = self._live
@@ -109,8 +112,10 @@ class Progress:
     def follow(self, batch: Batch) -> None:
         """Include the batch in the highest value of the incremental field."""
         if (field := self._field) is not None:
-            values = (value_of(record, field) for record in batch.records)
-            self._open_high = self._open_high.over(values if batch.max_cursor is None else [batch.max_cursor])
+            values = (get_field(record, field) for record in batch.records)
+            self._open_high = self._open_high.include_values(
+                values if batch.max_cursor is None else [batch.max_cursor]
+            )
 
     def passed(self, *, written: int, skipped: int) -> None:
         """Count a batch that the sinks have taken."""

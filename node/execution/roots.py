@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, BinaryIO
 from structlog import get_logger
 
 from collect_node.plugin import Permanent
-from collect_node.plugin.tree import RESERVED, Tree, of_a_node
+from collect_node.plugin.tree import RESERVED_NAMES, Tree, is_in_data_dir
 from state.storage.durable import sync_folder
 
 if TYPE_CHECKING:
@@ -63,14 +63,14 @@ class FolderRoots:
         root, relative = split(path)
         real = _inside(self._folder(path), relative, root)
         if (
-            real.name in RESERVED
+            real.name in RESERVED_NAMES
             or any(real.is_relative_to(private.resolve()) for private in self.private)
-            or of_a_node(real)
+            or is_in_data_dir(real)
         ):
             raise _refusal(f"path {path!r}: belongs to a node, so tasks cannot use it; use another folder")
         return real
 
-    def tree(self, path: str) -> tuple[Tree, str]:
+    def open_tree(self, path: str) -> tuple[Tree, str]:
         """The folder of the root, and the path in it. The tree never opens anything outside the root.
 
         Raises Permanent (code "path") as `resolve` does for an unknown root and for a NUL character.

@@ -14,8 +14,8 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 import msgspec
 
 from collect_node.plugin import PluginOptions, Source
-from collect_node.plugin.options import Usage
-from collect_node.plugin.tree import fixed, is_pattern, matches
+from collect_node.plugin.options import PluginUsage
+from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import NAME, TASK_NAME, NewTask, PlacementSpec, TaskSpec
 from collect_node.schema.tasks import ProblemItem
@@ -70,7 +70,7 @@ class Precedent(msgspec.Struct, frozen=True):
 
     shape: Shape
     spec: TaskSpec
-    usage: Usage | None
+    usage: PluginUsage | None
     hints: tuple[str, ...]
 
     def check(self, text: bytes) -> Checked | None:
@@ -323,8 +323,8 @@ def _reads_itself(source: Any, sink: Any) -> bool:
     if root != other:
         return False
     if is_pattern(pattern) and max(len(pattern), len(target)) > MAX_MATCHED:
-        return f"{target}/".startswith(fixed(pattern))
-    return matches(target if one_file else f"{target}/0{suffixes[0]}", pattern)
+        return f"{target}/".startswith(get_fixed_prefix(pattern))
+    return matches_pattern(target if one_file else f"{target}/0{suffixes[0]}", pattern)
 
 
 def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: Problems) -> None:

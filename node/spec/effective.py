@@ -15,7 +15,7 @@ from collect_node.schema.spec import (
     Retry,
     TaskSpec,
 )
-from plugins.option_decoding import converter
+from plugins.option_decoding import build_converter
 from state.coverage import Interval, gaps
 from state.facts import Fact, Part, Wish
 from state.merge import Desired
@@ -191,7 +191,7 @@ def lower_bound(spec: TaskSpec, cursor: Any) -> tuple[Any, bool]:
     keyed = all_keyed(spec)
     lag = float(section.lag or 0)
     if keyed and lag:
-        return ordering.minus(cursor, lag), True
+        return ordering.move_back(cursor, lag), True
     return cursor, keyed
 
 
@@ -200,7 +200,7 @@ def wanted_ranges(spec: TaskSpec, covered: list[Interval], *, force: bool) -> li
     section = spec.range
     assert section is not None
     whole = [(section.from_, section.to)]
-    return whole if force else gaps(whole, covered, ordering.parse)
+    return whole if force else gaps(whole, covered, ordering.to_sort_key)
 
 
 class Shape:
@@ -213,7 +213,7 @@ class Shape:
     def __init__(self, text: bytes, collector: type[Any]) -> None:
         self._rest = _sections(text)  # compared as text, because Python treats 1, 1.0 and true as equal
         self._plugin = _table(self._rest.pop("source"))["plugin"]
-        self._convert = converter(collector.Options)
+        self._convert = build_converter(collector.Options)
 
     def source_of(self, text: bytes) -> tuple[PluginTable, Any] | None:
         """The source of a task, as a table and as the plugin's options. Secrets in them are names.

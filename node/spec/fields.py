@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from collect_node.plugin import Transform
 from collect_node.schema.spec import PluginTable
 from node.spec.problems import Problems, shown
-from plugins.option_decoding import decode
+from plugins.option_decoding import decode_options
 
 NEEDED = ("key", "partition", "columns")
 """The options of sinks that name fields. In `partition`, a time unit may follow the name."""
@@ -21,7 +21,7 @@ class Step(NamedTuple):
 
 def step(plugin: type[Transform], table: PluginTable) -> Step:
     """`table`: a transform without errors."""
-    options = decode(plugin.Options, {key: value for key, value in table.items() if key != "plugin"})
+    options = decode_options(plugin.Options, {key: value for key, value in table.items() if key != "plugin"})
     return Step(options, plugin.source_field)
 
 

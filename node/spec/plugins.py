@@ -13,14 +13,21 @@ from pathlib import Path
 from typing import Any
 
 from collect_node.plugin import Source
-from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, check_hosts
-from collect_node.plugin.tree import of_a_node
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, check_hosts
+from collect_node.plugin.tree import is_in_data_dir
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.effective import program_of
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
 from node.spec.problems import MASK, Problems, kind, shown
 from node.spec.tenant_grants import grant_remedy, own_folder, owns_secret
-from plugins.option_decoding import REMEDY, OptionErrors, decode, list_recipients, refusal, secrets
+from plugins.option_decoding import (
+    HOST_REMEDY,
+    OptionErrors,
+    check_recipients,
+    decode_options,
+    list_recipients,
+    list_secrets,
+)
 from plugins.option_renames import has_renames, to_stored_spelling
 from plugins.registry import Registry, UnknownPlugin
 
@@ -71,7 +78,7 @@ class PluginChecker:
         return isinstance(self._context, SpecContext)
 
     def check(
-        self, role: str, table: Any, pointer: str, problems: Problems, *, placed: bool, usage: Usage
+        self, role: str, table: Any, pointer: str, problems: Problems, *, placed: bool, usage: PluginUsage
     ) -> type[Any] | None:
         """Check one table, and give its options the spelling that the mesh stores. `role`: source, sink or transform.
 
@@ -87,7 +94,7 @@ class PluginChecker:
             return None
         given = {key: value for key, value in table.items() if key not in HOST_KEYS[role]}
         try:
-            options = decode(plugin.Options, given)
+            options = decode_options(plugin.Options, given)
         except OptionErrors as error:
             for problem in error.problems:
                 _report(problem, pointer, problems)
@@ -106,7 +113,9 @@ class PluginChecker:
             problems.hints += [spelling.format_hint(pointer) for spelling in old_spellings[:MAX_HINTS]]
         return plugin
 
-    def check_source(self, table: Any, usage: Usage, problems: Problems, *, placed: bool) -> type[Any] | None:
+    def check_source(
+        self, table: Any, usage: PluginUsage, problems: Problems, *, placed: bool
+    ) -> type[Any] | None:
         """Like `check`, and also check that the source supports this mode."""
         plugin = self.check("source", table, "/source", problems, placed=placed, usage=usage)
         if plugin is None:
@@ -123,7 +132,7 @@ class PluginChecker:
 
     def check_sink(self, table: Any, mode: str, pointer: str, problems: Problems, *, placed: bool) -> None:
         given = table if isinstance(table, dict) else {}
-        usage = Usage(str(given.get("mode") or ("upsert" if given.get("key") else "append")))
+        usage = PluginUsage(str(given.get("mode") or ("upsert" if given.get("key") else "append")))
         plugin = self.check("sink", table, pointer, problems, placed=placed, usage=usage)
         if plugin is None:
             return
@@ -168,7 +177,7 @@ class PluginChecker:
     ) -> None:
         if not any(isinstance(value, dict | list) for value in given.values()):
             return  # secrets are tables, so there are none
-        if not (used := secrets(plugin.Options, given)):
+        if not (used := list_secrets(plugin.Options, given)):
             return
         tenant = self.context.tenant
         for name in used:
@@ -187,9 +196,11 @@ class PluginChecker:
                     remedy=f"store it on the nodes: collect secrets set {name} --host HOST",
                 )
         for name, allowed in self.context.bindings:
-            reason = refusal(name, allowed, list_recipients(plugin, options)) if name in used else None
+            reason = (
+                check_recipients(name, allowed, list_recipients(plugin, options)) if name in used else None
+            )
             if reason is not None:
-                problems.add(pointer, reason, allowed=sorted(allowed), remedy=REMEDY)
+                problems.add(pointer, reason, allowed=sorted(allowed), remedy=HOST_REMEDY)
 
     def _check_program(self, name: str | None, pointer: str, problems: Problems) -> None:
         if name is not None and self.context.tenant:
@@ -227,7 +238,7 @@ class PluginChecker:
                 )
             elif (folder := self.context.folders.get(root)) is None:
                 continue
-            elif of_a_node(Path(folder, relative)):
+            elif is_in_data_dir(Path(folder, relative)):
                 problems.add(
                     place,
                     "belongs to a node, so tasks cannot use it",
@@ -303,9 +314,9 @@ def _check_addresses(plugin: type[Any], options: Any, pointer: str, problems: Pr
             problems.add(place, error.message, value=address, allowed=error.allowed)
 
 
-def describe_usage(spec: TaskSpec) -> Usage:
+def describe_usage(spec: TaskSpec) -> PluginUsage:
     section = spec.range or spec.incremental
-    return Usage(spec.mode, "" if section is None else section.field)
+    return PluginUsage(spec.mode, "" if section is None else section.field)
 
 
 def _report(problem: OptionProblem, pointer: str, problems: Problems) -> None:

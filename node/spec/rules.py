@@ -132,19 +132,19 @@ def _check_range(spec: TaskSpec, problems: Problems) -> None:
         _check_bound(pointer, value, problems)
     if problems.has_error_at("/range"):
         return
-    ends = _parse(lambda to: ordering.bounds(section.from_, to), section.to, "/range/to", problems)
+    ends = _parse(lambda to: ordering.parse_bounds(section.from_, to), section.to, "/range/to", problems)
     if ends is None:
         return
     if ends[0] == ends[1]:
         problems.add("/range/to", "equals from; the range [from, to) is empty", value=section.to)
     if section.step is not None:
         _parse(
-            lambda step: ordering.steps(section.from_, section.to, step),
+            lambda step: ordering.split_range(section.from_, section.to, step),
             section.step,
             "/range/step",
             problems,
         )
-    section.from_, section.to = ordering.canonical(section.from_), ordering.canonical(section.to)
+    section.from_, section.to = ordering.to_canonical(section.from_), ordering.to_canonical(section.to)
 
 
 def _check_incremental(spec: TaskSpec, problems: Problems) -> None:
@@ -152,7 +152,7 @@ def _check_incremental(spec: TaskSpec, problems: Problems) -> None:
     assert section is not None
     if section.start is not None:
         _check_bound("/incremental/start", section.start, problems)
-        section.start = ordering.canonical(section.start)
+        section.start = ordering.to_canonical(section.start)
     if section.lag is None:
         return
     if any(not sink.get("key") for sink in spec.sink):
@@ -165,7 +165,7 @@ def _check_incremental(spec: TaskSpec, problems: Problems) -> None:
 
 
 def _check_bound(pointer: str, value: Any, problems: Problems) -> None:
-    if ordering.parse(value) is None:
+    if ordering.to_sort_key(value) is None:
         problems.add(pointer, "must be an instant (RFC 3339), a number or text", value=value)
 
 

@@ -71,7 +71,7 @@ class AirbyteSource(CatalogSource):
         )
 
     def _manifest(self) -> bytes:
-        tree, path = self.context.roots.tree(self.options.manifest)
+        tree, path = self.context.roots.open_tree(self.options.manifest)
         try:
             with tree.open(path) as file:
                 return file.read()

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from collect_node.plugin import Batch, Permanent, PluginContext, Record, RecordError, Rejected, Stream
-from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, report_ignored
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.bridges.process import Call, Process
 from plugins.bridges.sink import ProgramSink, ProgramSinkOptions
 from plugins.bridges.source import CatalogOptions, CatalogSource, Row, State, kinds, read, stray
@@ -47,7 +47,7 @@ class TapOptions(CatalogOptions, kw_only=True):
                 "catalog", "is none, so no streams can be chosen", remedy="remove streams and metadata"
             )
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.catalog == "none" and self.catalog_ttl:
             yield report_ignored("catalog_ttl", 'with catalog = "none"')
 

@@ -139,7 +139,7 @@ def seconds_until(value: Any, now: float) -> float | None:
     """Seconds until a reset: a number of seconds, seconds or milliseconds since 1970, or a date. None: none of
     these.
     """
-    key = ordering.parse(value)
+    key = ordering.to_sort_key(value)
     if key is not None and key[0] == ordering.NUMBER:
         moment = key[1] / 1000 if key[1] > 1e11 else key[1]
         wait = float(moment - now if moment > 1e9 else moment)

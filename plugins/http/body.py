@@ -18,7 +18,7 @@ from xml.etree import ElementTree as ET
 
 import msgspec
 
-from collect_node.plugin.exact_json import are_many, exact
+from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 
 Format = Literal["auto", "json", "jsonl", "csv", "xml"]
 
@@ -79,7 +79,7 @@ def detect(body: bytes, content_type: str, path: str) -> Format:
 def decode(data: bytes) -> Any:
     """JSON with every digit kept: a decimal that no float holds exactly stays text. NaN and Infinity become null."""
     try:
-        return _exactly.decode(data) if are_many(data) else msgspec.json.decode(data)
+        return _exactly.decode(data) if has_long_numbers(data) else msgspec.json.decode(data)
     except msgspec.DecodeError:
         if not re.search(rb"\b(NaN|Infinity)\b", data):
             raise
@@ -88,7 +88,7 @@ def decode(data: bytes) -> Any:
 
 def _number(text: str) -> float | str:
     with contextlib.suppress(ValueError):
-        if isinstance(number := exact(text), float):
+        if isinstance(number := parse_exact_number(text), float):
             return number
     return text
 

@@ -7,7 +7,7 @@ import msgspec
 from yarl import URL
 
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
-from collect_node.plugin.exact_json import text_of
+from collect_node.plugin.exact_json import to_text
 from plugins.http.answer import judge
 from plugins.http.client import Client
 from plugins.http.fetch import Answer, Request, same_origin
@@ -104,7 +104,7 @@ class Pages:
         headers = {} if grant is None else dict(grant.headers)
         if "token" in self.places:
             headers.pop("Authorization", None)
-        headers |= {name: text_of(text) for name, text in place(self._headers, values).items()}
+        headers |= {name: to_text(text) for name, text in place(self._headers, values).items()}
         own = [pair for pair in self._params(values) if "url" not in state or pair[0] not in url.query]
         return msgspec.structs.replace(
             bare, url=url.update_query(own), headers=headers, body=place(endpoint.body, values)
@@ -113,7 +113,7 @@ class Pages:
     def _params(self, values: Values) -> Pairs:
         placed = cast("dict[str, Any]", place(self._endpoint.params, values))
         return [
-            (name, text_of(value))
+            (name, to_text(value))
             for name, many in placed.items()
             for value in (many if isinstance(many, list) else [many])
         ]

@@ -15,8 +15,8 @@ import msgspec
 from yarl import URL
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable, SecretHosts
-from collect_node.plugin.exact_json import text_of
-from collect_node.plugin.hosts import is_allowed, normalize_host
+from collect_node.plugin.exact_json import to_text
+from collect_node.plugin.hosts import is_allowed_host, normalize_host
 from plugins.http.body import Format, Unreadable, detect, read, unpack
 from plugins.http.session import MAX_REDIRECTS
 from plugins.masking import mask_text
@@ -194,7 +194,7 @@ def _content(request: Request) -> dict[str, Any]:
         return {"data": request.body}
     kind = next((text for name, text in request.headers.items() if name.lower() == "content-type"), "")
     if "form" in kind:
-        return {"data": urlencode({name: text_of(value) for name, value in request.body.items()})}
+        return {"data": urlencode({name: to_text(value) for name, value in request.body.items()})}
     return {"json": request.body}
 
 
@@ -250,7 +250,7 @@ def _check_bindings(request: Request, target: URL, secrets: SecretHosts) -> None
     """Refuse a redirect that carries a bound secret to another host. Many servers keep the query in a redirect."""
     host, text = normalize_host(target.raw_host or ""), str(target)
     foreign = frozenset(
-        value for value, hosts in secrets.items() if hosts is not None and not is_allowed(host, hosts)
+        value for value, hosts in secrets.items() if hosts is not None and not is_allowed_host(host, hosts)
     )
     if mask_text(text, foreign) != text:
         raise Permanent(

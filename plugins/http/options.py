@@ -13,7 +13,7 @@ from collect_node.plugin.options import (
     InvalidOption,
     MaybeSecret,
     OptionProblem,
-    Usage,
+    PluginUsage,
     about,
     check_headers,
     check_hosts,
@@ -178,7 +178,7 @@ class HttpOptions(Endpoint, kw_only=True):
         if not 0 < self.max_bytes <= LARGEST:
             raise InvalidOption("max_bytes", "is out of bounds", allowed=f"bytes, from 1 to {LARGEST}")
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         if self.auth is not None:
             yield from self.auth.find_ignored(usage)
         for depth, endpoint in enumerate(self.endpoints):
@@ -195,7 +195,7 @@ class HttpOptions(Endpoint, kw_only=True):
                 "convert the field with types and formats in the transform fields",
             )
 
-    def _find_ignored_in(self, endpoint: Endpoint, depth: int, usage: Usage) -> Iterator[OptionProblem]:
+    def _find_ignored_in(self, endpoint: Endpoint, depth: int, usage: PluginUsage) -> Iterator[OptionProblem]:
         """`depth`: how many parents the endpoint has."""
         if endpoint.has_more and endpoint.next == "":
             yield report_ignored("has_more", 'with next = "", which reads one page', "remove next")
@@ -213,7 +213,7 @@ class HttpOptions(Endpoint, kw_only=True):
                 elif reason := self._explain_placeholder(name, endpoint, depth, usage):
                     yield report_placeholder(field, name, reason)
 
-    def _explain_placeholder(self, name: str, endpoint: Endpoint, depth: int, usage: Usage) -> str:
+    def _explain_placeholder(self, name: str, endpoint: Endpoint, depth: int, usage: PluginUsage) -> str:
         """Why a placeholder has no effect; "" if it has one."""
         if name in ("since", "until") and usage.mode == "full":
             return 'it has a value only with mode = "incremental" or "range"'

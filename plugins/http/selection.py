@@ -13,7 +13,7 @@ import re
 from collections.abc import Mapping
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Record, ordering
-from collect_node.plugin.ordering import values_of
+from collect_node.plugin.ordering import get_column
 from plugins import selection
 
 _ABSOLUTE = re.compile(r".*:\d\d(\.\d+)? ?(Z|GMT|UTC|[+-]\d\d(:?\d\d)?)|[\d.]{10,}", re.IGNORECASE)
@@ -55,8 +55,8 @@ class Selection:
         """Keep the records that changed since the run `began` from moving the cursor. Call it after `apply`."""
         if self._chosen is None or (since := self._context.request.since) is None:
             return
-        is_recent = ordering.after(began, inclusive=True, read=self._chosen.layout.read)
-        values = values_of(batch.records, self.field)
+        is_recent = ordering.build_cursor_filter(began, inclusive=True, read=self._chosen.layout.read)
+        values = get_column(batch.records, self.field)
         if since.keyed:
             older = [
                 record for record, value in zip(batch.records, values, strict=True) if not is_recent(value)
@@ -64,7 +64,10 @@ class Selection:
             if len(older) < len(
                 values
             ):  # prefer the API's own spelling of a time; a first run must leave a cursor
-                high = self._chosen.high(older) or ordering.High().over(values_of(older, self.field)).best
+                high = (
+                    self._chosen.high(older)
+                    or ordering.MaxValue().include_values(get_column(older, self.field)).best
+                )
                 batch.max_cursor = high or (began if since.value is None else "")
             return
         later = [is_recent(value) and _ABSOLUTE.fullmatch(str(value)) is not None for value in values]
@@ -78,7 +81,7 @@ class Selection:
 
     def _choose(self, records: list[Record]) -> selection.Selection:
         layouts = {self.field: self.layout} if self.layout else {}
-        chosen = selection.selection_of(self._context, lambda field: values_of(records, field), layouts)
+        chosen = selection.selection_of(self._context, lambda field: get_column(records, field), layouts)
         assert chosen is not None
         self.layout = chosen.layout.name
         if self._asked and (keep := chosen.keep) is not None:

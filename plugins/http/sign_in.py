@@ -18,8 +18,8 @@ from collect_node.plugin.options import (
     InvalidOption,
     MaybeSecret,
     OptionProblem,
+    PluginUsage,
     Secret,
-    Usage,
     about,
     check_headers,
     check_hosts,
@@ -111,7 +111,7 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         check_headers(self.headers)
         check_path("token_path", self.token_path)
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         for field in self.__struct_fields__:
             if field != "type" and field not in _USES[self.type] and getattr(self, field):
                 sends_body = "body" in _USES[self.type] and field in ("user", "password")

@@ -34,8 +34,8 @@ from collect_node.plugin.options import (
     InvalidOption,
     MaybeSecret,
     OptionProblem,
+    PluginUsage,
     Secret,
-    Usage,
     about,
     check_headers,
     formerly,
@@ -82,7 +82,7 @@ class WebhookOptions(PluginOptions, kw_only=True):
                 "batch_size", "is above 1, so there is no single {record}", remedy="batch_size = 1"
             )
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         if self.auth is not None:
             yield from self.auth.find_ignored(usage)
         for field in ("url", "headers", "body"):

@@ -28,9 +28,9 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from collect_node.plugin.exact_json import text_of
-from collect_node.plugin.hosts import addresses
-from collect_node.plugin.ordering import NUMBER, parse, plain, steps
+from collect_node.plugin.exact_json import to_text
+from collect_node.plugin.hosts import find_addresses
+from collect_node.plugin.ordering import NUMBER, split_range, to_sort_key, unwrap_cursor
 from plugins.http.client import Client
 from plugins.http.endpoint import Pages
 from plugins.http.levels import Levels
@@ -63,7 +63,7 @@ class HttpSource(Source[HttpOptions]):
     @staticmethod
     def list_hosts(options: HttpOptions) -> list[str]:
         """Leaves out URLs that come from a response, because requests to another origin get no credentials."""
-        return [address for address in addresses(options) if not address.startswith("{parent")]
+        return [address for address in find_addresses(options) if not address.startswith("{parent")]
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -90,7 +90,7 @@ class HttpSource(Source[HttpOptions]):
             name: _kind(value) for record in records for name, value in record.items() if value is not None
         }
         name = self.options.stream or URL(self.options.url).path.rstrip("/").rpartition("/")[2]
-        known = {text_of(record["id"]) for record in records if record.get("id") is not None}
+        known = {to_text(record["id"]) for record in records if record.get("id") is not None}
         return [Stream(name=name, fields=fields, key=("id",) if 0 < len(known) == len(records) else ())]
 
     async def _first_records(self) -> list[Record]:
@@ -157,7 +157,7 @@ class HttpSource(Source[HttpOptions]):
 
     def _windows(self, selection: Selection, now: str, position: State) -> Iterator[Window]:
         """The time to collect, in parts that one request may ask for."""
-        since, until, length = plain(selection.since), selection.until, self.options.window
+        since, until, length = unwrap_cursor(selection.since), selection.until, self.options.window
         if selection.open and (length is not None or "until" in self.options.used):
             until = position.get("until", _like(since, now, self.context.clock()))
         elif length is None:
@@ -185,18 +185,18 @@ def _cut(since: Any, until: Any, length: str | float) -> list[tuple[Any, Any]]:
         raise Permanent(
             "the option window needs a time to begin at: set start in [incremental]", code="window"
         )
-    low, high = parse(since), parse(until)
+    low, high = to_sort_key(since), to_sort_key(until)
     if low is not None and high is not None and low >= high:
         return []
     try:
-        return steps(since, until, length)
+        return split_range(since, until, length)
     except ValueError as error:
         raise Permanent(f"window: {error}", code="window") from None
 
 
 def _like(since: Any, now: str, clock: float) -> Any:
     """The present time in the form of `since`: a date, or seconds or milliseconds since 1970."""
-    key = parse(since)
+    key = to_sort_key(since)
     if key is None or key[0] != NUMBER:
         return now
     return int(clock * 1000) if key[1] > 1e11 else int(clock)

@@ -15,9 +15,9 @@ from typing import Any
 from urllib.parse import quote
 
 from collect_node.plugin import Permanent, ordering
-from collect_node.plugin.exact_json import text_of
+from collect_node.plugin.exact_json import to_text
 from plugins.formats import EPOCHS, layout
-from plugins.option_decoding import nearest
+from plugins.option_decoding import find_nearest_name
 
 NAMES = ("cursor", "now", "offset", "page", "parent", "record", "records", "since", "token", "until")
 PAGING = ("page", "offset", "cursor")
@@ -53,7 +53,7 @@ def misspelt(template: Any) -> str | None:
     for text in _texts(template):
         match = _ALONE.fullmatch(text)
         if match is not None and not _PLACE.fullmatch(text):
-            near = nearest(match[1], NAMES)
+            near = find_nearest_name(match[1], NAMES)
             return f"{text} is not a placeholder" + (f"; did you mean {{{near}}}?" if near else "")
     return None
 
@@ -81,7 +81,7 @@ def place(template: Any, values: Values) -> Any:
 def place_in_url(template: str, values: Values) -> str:
     """The URL. Values are escaped, except one at the very start, which is the URL of another resource."""
     start = _PLACE.match(template)
-    first = "" if start is None else text_of(_formatted(start, values))
+    first = "" if start is None else to_text(_formatted(start, values))
     rest = _joined(template[start.end() if start else 0 :], values, lambda text: quote(text, safe=""))
     if rest is None or (start is not None and not first):
         lacking = next(name for name in places(template) if values.get(name) is None)
@@ -99,7 +99,7 @@ def _joined(template: str, values: Values, escape: Any) -> str | None:
         value = _formatted(match, values)
         if value is None:
             return None
-        parts += [template[at : match.start()], escape(text_of(value))]
+        parts += [template[at : match.start()], escape(to_text(value))]
         at = match.end()
     return "".join([*parts, template[at:]])
 
@@ -112,7 +112,7 @@ def _formatted(match: re.Match[str], values: Values) -> Any:
         return first if value is None else value
     if value is None or form is None or name in ("page", "offset"):  # there the format is the first number
         return value
-    key = ordering.parse(value)
+    key = ordering.to_sort_key(value)
     if key is not None and key[0] == ordering.NUMBER:  # seconds or milliseconds since 1970
         key = next(filter(None, (layout(unit).read(value) for unit in EPOCHS)), None)
     if key is None or key[0] != ordering.INSTANT:

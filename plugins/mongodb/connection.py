@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from collect_node.plugin import CollectError, Network, Permanent, PluginOptions, Retryable
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url
 from plugins.net import certificate_error
-from plugins.option_decoding import nearest
+from plugins.option_decoding import find_nearest_name
 
 if TYPE_CHECKING:
     from pymongo import AsyncMongoClient
@@ -126,7 +126,7 @@ class Mongo:
         """The collection. Raises Permanent if the database has none of this name."""
         wanted, known = self._options.collection, [one.name for one in await self.collections()]
         if wanted not in known:
-            near = nearest(wanted, known)
+            near = find_nearest_name(wanted, known)
             there = f"it has: {', '.join(known)}" if known else "it is empty; check the database in url"
             hint = f"did you mean {near}?" if near else there
             raise Permanent(f"the database has no collection {wanted!r}; {hint}", code="source-missing")

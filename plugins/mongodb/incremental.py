@@ -51,8 +51,8 @@ class WindowFilter:
 
     def __init__(self, window: Window, since: Since) -> None:
         self._window, self._since = window, since
-        self._is_future = ordering.after(window.latest, inclusive=True)
-        self._is_above = ordering.after(window.bound, inclusive=window.below)
+        self._is_future = ordering.build_cursor_filter(window.latest, inclusive=True)
+        self._is_above = ordering.build_cursor_filter(window.bound, inclusive=window.below)
         self._has_key = None if window.group is None else window.group.key_test()
 
     def apply(self, batch: Batch) -> None:
@@ -61,16 +61,16 @@ class WindowFilter:
             return
         kept, future, values = list[Record](), list[Record](), list[Any]()
         for record in batch.records:
-            value = ordering.value_of(record, self._since.field)
+            value = ordering.get_field(record, self._since.field)
             if self._is_future(value):
                 future.append(record)
                 kept += [record] * self._since.keyed
-            elif not (self._is_above(value) and ordering.parse(value)):
+            elif not (self._is_above(value) and ordering.to_sort_key(value)):
                 kept.append(record)
                 values.append(value)
         batch.records = kept
         if future and self._since.keyed:
-            best = ordering.High().over(values).best
+            best = ordering.MaxValue().include_values(values).best
             batch.max_cursor = "" if best is None else best
         elif not self._window.apart:
             reason = (
@@ -84,7 +84,7 @@ class WindowFilter:
         batch.records = [
             record
             for record in batch.records
-            if self._has_key(record["_id"]) and has_value(ordering.value_of(record, field))
+            if self._has_key(record["_id"]) and has_value(ordering.get_field(record, field))
         ]
         batch.rejected = ()  # the other shards report them
         batch.max_cursor = "" if value is None else None
@@ -101,16 +101,19 @@ async def find_bound(collection: "Collection", wanted: Filter, since: Since, lat
         await collection.aggregate_raw_batches([{"$match": {"$and": candidates}}, by_type])
     ):
         maxima |= {row["_id"]: row["value"] for row in page}
-    is_new, is_future = ordering.after(since.value), ordering.after(latest, inclusive=True)
-    high = ordering.High().over(
+    is_new, is_future = (
+        ordering.build_cursor_filter(since.value),
+        ordering.build_cursor_filter(latest, inclusive=True),
+    )
+    high = ordering.MaxValue().include_values(
         value for kind, value in maxima.items() if kind not in _TEXTS and is_new(value)
     )
     if not maxima.keys().isdisjoint(_TEXTS):
         texts = {"$and": [*candidates, {field: {"$type": _TEXTS}}]}
         async for page in _decode(collection.find_raw_batches(texts, {field: 1})):
-            values = ordering.values_of(page, field)
-            high = high.over(value for value in values if is_new(value) and not is_future(value))
-    bound = high.value(text=ordering.of_texts(since.value) or maxima.keys() == {"objectId"})
+            values = ordering.get_column(page, field)
+            high = high.include_values(value for value in values if is_new(value) and not is_future(value))
+    bound = high.to_cursor(text=ordering.is_text_cursor(since.value) or maxima.keys() == {"objectId"})
     return since.value if bound is None else bound
 
 
@@ -124,13 +127,13 @@ async def find_boundary_documents(
         for value, keys in ((since.value, result.at_cursor), (window.bound, result.at_bound))
         if value is not None
     ]
-    tests = [(ordering.after(window.latest, inclusive=True), result.odd)]
+    tests = [(ordering.build_cursor_filter(window.latest, inclusive=True), result.odd)]
     tests += [(equal_to(value), keys) for value, keys in ends]
     places = [near(field, window.latest), *(near(field, value, value) for value, _ in ends)]
     async for page in _decode(collection.find_raw_batches({"$and": [wanted, {"$or": places}]}, {field: 1})):
         for record in page:
             for has_value, keys in tests:
-                if has_value(ordering.value_of(record, field)):
+                if has_value(ordering.get_field(record, field)):
                     keys.add(record["_id"])
     return result
 

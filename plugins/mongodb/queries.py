@@ -43,8 +43,8 @@ def near(field: str, low: Any, high: Any = None) -> Filter:
     A value may differ in type from its bounds: an instant may be a date or text. So the result may contain more, and
     the caller has to look at each document.
     """
-    key, end = ordering.parse(low), ordering.parse(high)
-    if key is None or (key[0] == ordering.STRING and ordering.is_mark(key[1])):
+    key, end = ordering.to_sort_key(low), ordering.to_sort_key(high)
+    if key is None or (key[0] == ordering.STRING and ordering.is_null_marker(key[1])):
         return {}
     limits = {"$gte": _bson(*key, -math.inf), "$lte": None if end is None else _bson(*end, math.inf)}
     typed = {operator: value for operator, value in limits.items() if value is not None} or {"$exists": True}

@@ -287,7 +287,7 @@ def _conditions(erasure: Erasure) -> list[dict[str, Any]]:
     if erasure.before:
         return [
             {"$lt": dt.datetime.fromisoformat(erasure.before)},
-            {"$lt": erasure.day, "$regex": r"^\d{4}-\d\d-\d\d"},
+            {"$lt": erasure.cutoff_day, "$regex": r"^\d{4}-\d\d-\d\d"},
         ]
     values: list[Any] = list(erasure.values)
     for text in erasure.values:

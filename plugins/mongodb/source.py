@@ -251,7 +251,7 @@ def _page(data: bytes, start: int, most: int, size: int) -> _Page:
 async def highest(collection: "Collection", field: str) -> Any:
     """The highest value of a field, in the order of BSON. None: there is no value."""
     found = await collection.find_one({}, {field: 1}, sort=[(field, -1)])
-    return None if found is None else ordering.value_of(found, field)
+    return None if found is None else ordering.get_field(found, field)
 
 
 async def _cuts(collection: "Collection", shards: int, last: Any) -> list[str]:

@@ -159,7 +159,7 @@ _KINDS: dict[str, Kind] = {"timestamp": "date", "binary": "binary", "decimal": "
 
 
 def _date(value: Any) -> dt.datetime:
-    key = ordering.parse(value)
+    key = ordering.to_sort_key(value)
     if key is None or key[0] != ordering.INSTANT:
         raise ValueError("it is not a time")
     return ordering.EPOCH + dt.timedelta(microseconds=key[1] // 1000)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from collect_node.plugin import CollectError, Network, Permanent, PluginOptions, Retryable
-from collect_node.plugin.options import Secret, about, check_driver_url, needs
+from collect_node.plugin.options import Secret, about, check_driver_url, require_package
 from plugins.net import address_of, certificate_error, enable_keepalive
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class RabbitOptions(PluginOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         check_driver_url(self.url, SCHEMES, "amqp://user@host:5672/vhost", self.url_options)
-        needs("url", "aiormq", "amqp")
+        require_package("url", "aiormq", "amqp")
 
 
 class Rabbit:

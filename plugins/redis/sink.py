@@ -30,7 +30,7 @@ from collect_node.plugin import (
     SinkHistory,
 )
 from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, report_ignored
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.redis.connection import Connection, RedisOptions, explained
 from plugins.redis.values import packed, text, texts
 from plugins.steps import Step, Steps
@@ -67,7 +67,7 @@ class RedisSinkOptions(RedisOptions, kw_only=True):
                 "hash", "needs exactly one of hash, list and stream", remedy="give one of the three"
             )
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.max_length is not None and self.stream is None:
             yield report_ignored("max_length", "on a hash or a list", "write to a stream")
 
@@ -174,7 +174,7 @@ class RedisSink(Sink[RedisSinkOptions]):
                 value = None if key.startswith(b"_collect:") else await redis.hget(key, erasure.field)
                 if (
                     value is not None
-                    and erasure.matches(text(value))
+                    and erasure.matches_value(text(value))
                     and await _is_named(redis, key, template)
                 ):
                     found.add(key)

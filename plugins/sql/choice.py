@@ -60,7 +60,7 @@ def _domain(column: Column) -> int | None:
 
 def compared(db: Database, column: Column, sign: str, bound: Any) -> Condition:
     """`column sign bound`. Raises Permanent if the two are of different kinds."""
-    key = ordering.parse(bound)
+    key = ordering.to_sort_key(bound)
     domain = _domain(column)
     if key is None or key[0] != domain:
         raise Permanent(
@@ -72,7 +72,7 @@ def compared(db: Database, column: Column, sign: str, bound: Any) -> Condition:
     return Condition(f"{column.quoted} {sign} {mark}", (value,))
 
 
-def _advice(column: Column, key: ordering.Key | None) -> str:
+def _advice(column: Column, key: ordering.SortKey | None) -> str:
     if key is not None and key[0] == ordering.INSTANT and column.kind == "integer":
         return f"if these are seconds since 1970, write {key[1] // 10**9} for this time"
     return f"{key and key[1]!r} cannot be compared with them"
@@ -119,23 +119,23 @@ class RowFilter:
         self._again = request.since is not None and request.since.keyed
         self._counts = context.shard.key.startswith(FIRST)
         self._latest, self._apart, self._only_odd, self._horizon = latest, apart, only_odd, horizon
-        self._above = _never if until is None else ordering.after(until, inclusive=below)
-        self._ahead = ordering.after(latest, inclusive=True) if latest else _never
+        self._above = _never if until is None else ordering.build_cursor_filter(until, inclusive=below)
+        self._ahead = ordering.build_cursor_filter(latest, inclusive=True) if latest else _never
         bound: Any = None
         try:
             if request.since is not None:
                 self._field, bound = request.since.field, request.since.value
-                self._keep = ordering.after(bound, inclusive=request.since.inclusive)
+                self._keep = ordering.build_cursor_filter(bound, inclusive=request.since.inclusive)
             elif request.range is not None and covers is not None:
                 self._field, bound = request.range.field, covers[0]
-                self._keep = ordering.predicate(*covers)
+                self._keep = ordering.build_range_filter(*covers)
         except ValueError as error:
             raise Permanent(str(error), code="range") from None
         if (
             bound is None and until is not None
         ):  # a first run: `until` decides which kind of values have a place
             bound, self._keep = until, self._is_comparable
-        self._kind = None if (key := ordering.parse(bound)) is None else key[0]
+        self._kind = None if (key := ordering.to_sort_key(bound)) is None else key[0]
 
     def sift(self, records: list[Record]) -> Sifted:
         verdicts = [self.belongs(record[self._field]) for record in records]
@@ -166,7 +166,7 @@ class RowFilter:
         if self._native is not None:
             timed = self._latest and self._native.kind in INSTANTS
             return None if timed and not is_ordinary_time(value, self._latest) else True
-        if self._kind is None and ordering.parse(value) is None:
+        if self._kind is None and ordering.to_sort_key(value) is None:
             return None
         if self._keep(value):
             return None if self._ahead(value) else not (self._only_odd or self._above(value))
@@ -175,15 +175,15 @@ class RowFilter:
     def _is_comparable(self, value: Any) -> bool:
         if self._kind == ordering.STRING and isinstance(value, str):
             return True
-        key = ordering.parse(value)
+        key = ordering.to_sort_key(value)
         return key is not None and key[0] == self._kind
 
     def _high(self, records: list[Record]) -> Any:
         """Return the value to which these rows may move the cursor, or "" if they must not move it."""
-        high = ordering.High().over(record[self._field] for record in records)
+        high = ordering.MaxValue().include_values(record[self._field] for record in records)
         value = high.text if self._kind == ordering.STRING and high.texts else high.best
-        if self._horizon is not None and ordering.after(self._horizon)(value):
-            return ordering.plain(self._horizon)
+        if self._horizon is not None and ordering.build_cursor_filter(self._horizon)(value):
+            return ordering.unwrap_cursor(self._horizon)
         return "" if value is None else value
 
     def _reason(self, record: Record) -> str:
@@ -202,7 +202,7 @@ class RowFilter:
         ]
 
     def _describe(self, record: Record) -> str:
-        key = ordering.parse(record[self._field])
+        key = ordering.to_sort_key(record[self._field])
         if key is not None and self._ahead(record[self._field]):
             return f"the time in {self._field!r} lies in the future"
         if key is None or self._kind is None or self._native is not None:

@@ -8,11 +8,11 @@ from collect_node.plugin import PluginContext, PluginOptions
 from collect_node.plugin.options import (
     InvalidOption,
     OptionProblem,
+    PluginUsage,
     Secret,
-    Usage,
     about,
-    needs,
     report_ignored,
+    require_package,
 )
 from plugins.net import address_of
 from plugins.sql.database import Database
@@ -69,9 +69,9 @@ class SqlOptions(PluginOptions, kw_only=True):
         except ValueError as error:
             raise InvalidOption("url", str(error), allowed=list_example_urls()) from None
         if place is not None and place.dialect.driver:
-            needs("url", place.dialect.driver, "sql")
+            require_package("url", place.dialect.driver, "sql")
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.place.path:
             if self.password:
                 yield report_ignored("password", "on a database that is a file")

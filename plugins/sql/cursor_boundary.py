@@ -33,17 +33,17 @@ async def find_max_value(
         ).edge(last=True)
         if value is None or (timed and not is_ordinary_time(value, latest)):
             return None
-        if (ordering.parse(value) or [ordering.STRING])[0] == ordering.STRING:
+        if (ordering.to_sort_key(value) or [ordering.STRING])[0] == ordering.STRING:
             raise Permanent(
                 f"{relation.name}: the highest value of {column.name!r} is {value!r}, which cannot be a cursor; "
                 "correct these rows, or leave them out with a query",
                 code="field",
             )
         return value
-    row_filter, high = _make_filter(request, latest, None), ordering.High()
+    row_filter, high = _make_filter(request, latest, None), ordering.MaxValue()
     async for rows in Scan(db, relation.only(column), relation.order).values(column):
-        high = high.over(value for value, _ in rows if row_filter.belongs(value) is not None)
-    return high.value(text=ordering.of_texts(since.value))
+        high = high.include_values(value for value, _ in rows if row_filter.belongs(value) is not None)
+    return high.to_cursor(text=ordering.is_text_cursor(since.value))
 
 
 async def find_boundary_rows(
@@ -60,7 +60,7 @@ async def find_boundary_rows(
             return KeyList(keys, len(keys) if len(keys) <= boundary.MAX_KEYS else await scan.count())
 
         at_bound = KeyList() if bound is None else await find_keys(bound)
-        same = cursor is None or ordering.parse(cursor) == ordering.parse(bound)
+        same = cursor is None or ordering.to_sort_key(cursor) == ordering.to_sort_key(bound)
         return BoundaryRows(at_bound if same else await find_keys(cursor), at_bound, await find_keys(None))
     row_filter, result = _make_filter(request, latest, bound), BoundaryRows(KeyList(), KeyList(), KeyList())
     ends = ((cursor, result.at_cursor), (bound, result.at_bound))

@@ -56,4 +56,4 @@ def _older(db: Database, column: Column, erasure: Erasure) -> Condition:
     if db.typed and column.kind != "text":
         raise Permanent(f"column {column.name} is {column.type}; name a field with times", code="options")
     text = db.exact_text.format(column.quoted)
-    return Condition(f"{text} LIKE {VALUE} AND {text} < {VALUE}", ("____-__-__%", erasure.day))
+    return Condition(f"{text} LIKE {VALUE} AND {text} < {VALUE}", ("____-__-__%", erasure.cutoff_day))

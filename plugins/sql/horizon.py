@@ -53,7 +53,7 @@ async def find_horizon(
         pending: What an earlier run has noted.
 
     """
-    key = ordering.parse(bound)
+    key = ordering.to_sort_key(bound)
     time = key[1] if key is not None and key[0] == ordering.INSTANT else None
     blocking = [each for each in await db.find_open_transactions(sources) if _may_commit_below(each, time)]
     for pause in POLLS:
@@ -67,7 +67,9 @@ async def find_horizon(
     starts = [_start_of(each, time) for each in blocking]
     unit = DAY if len(str(bound)) == len("2024-01-31") else SECOND  # the column may round its times
     limits = [
-        ordering.spell((ordering.INSTANT, start - start % unit)) for start in starts if start is not None
+        ordering.from_sort_key((ordering.INSTANT, start - start % unit))
+        for start in starts
+        if start is not None
     ]
     writers = [each.id for each, start in zip(blocking, starts, strict=True) if start is None]
     if not writers:
@@ -77,7 +79,7 @@ async def find_horizon(
     value = (
         None
         if pending is None
-        else min([pending.value, *limits], key=lambda limit: ordering.parse(limit) or ())
+        else min([pending.value, *limits], key=lambda limit: ordering.to_sort_key(limit) or ())
     )
     return Horizon(value, processes, PendingBound(bound, writers))
 

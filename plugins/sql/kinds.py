@@ -100,9 +100,9 @@ def _fits(column: Column, kind: str, value: Any) -> bool:
         number = re.fullmatch(r"[+-]?\d+", str(int(value) if isinstance(value, bool) else value), re.ASCII)
         return number is not None and abs(int(number[0])) <= (column.room or INT64)
     if kind in ("decimal", "number"):
-        key = ordering.parse(value)
+        key = ordering.to_sort_key(value)
         return key is not None and key[0] == ordering.NUMBER
     if kind in _TIMES:
-        key = ordering.parse(value)
+        key = ordering.to_sort_key(value)
         return key is not None and key[0] == ordering.INSTANT
     return kind != "time" or _CLOCK.fullmatch(value) is not None

@@ -18,7 +18,7 @@ from typing import Any, Self
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
-from collect_node.plugin.exact_json import from_json, text_of, to_json
+from collect_node.plugin.exact_json import from_json, to_json, to_text
 from plugins.sql.database import (
     VALUE,
     Column,
@@ -528,7 +528,7 @@ class Mysql(ServerDatabase):
         if column.kind == "binary":
             return [None if value is None else from_base64(value) for value in values]
         if column.kind in INSTANTS:
-            return [None if value is None else _time(text_of(value)) for value in values]
+            return [None if value is None else _time(to_text(value)) for value in values]
         if column.kind == "number" and int in types:
             return [None if value is None else float(value) for value in values]
         if int in types and types <= _WHOLE and max(filter(None, values), default=0) > INT64:
@@ -629,7 +629,7 @@ def _time(text: str) -> str:
     if text.endswith("Z"):
         return text[:-1]
     has_offset = "+" in text or text.rfind("-") > DATE
-    return str(ordering.canonical(text))[:-1] if has_offset and ordering.parse(text) else text
+    return str(ordering.to_canonical(text))[:-1] if has_offset and ordering.to_sort_key(text) else text
 
 
 def _room(field: Any) -> int | None:

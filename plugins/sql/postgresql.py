@@ -19,7 +19,7 @@ from typing import Any, Self
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
-from collect_node.plugin.exact_json import from_json, text_of, to_json
+from collect_node.plugin.exact_json import from_json, to_json, to_text
 from plugins.sql.database import (
     VALUE,
     Column,
@@ -554,7 +554,7 @@ def _format_element(value: Any) -> str:
         return "NULL"
     if isinstance(value, list):
         return _format_array(value)
-    text = text_of(finite(value) if isinstance(value, float) else value)
+    text = to_text(finite(value) if isinstance(value, float) else value)
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 

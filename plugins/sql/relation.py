@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
-from plugins.option_decoding import nearest
+from plugins.option_decoding import find_nearest_name
 from plugins.sql.database import ALIAS, Column, Database, Index, SortKey
 from plugins.sql.url import AROUND
 
@@ -29,7 +29,7 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     def column(self, name: str) -> Column:
         """Raises Permanent if there is no such column."""
         if name not in self.columns:
-            near = nearest(name, self.columns)
+            near = find_nearest_name(name, self.columns)
             hint = f"did you mean {near}?" if near else f"it has: {', '.join(self.columns)}"
             raise Permanent(f"{self.name}: has no field {name!r}; {hint}", code="field")
         return self.columns[name]
@@ -87,7 +87,7 @@ async def table(
         found = await db.table(schema, name)
     if found is None:
         known = list(await db.tables(schema))
-        near = nearest(name, known)
+        near = find_nearest_name(name, known)
         hint = f"did you mean {near}?" if near else f"it has: {', '.join(known) or 'none'}"
         raise Permanent(f"{db.where}: has no table {name!r}; {hint}", code="source-missing")
     identifying = [

@@ -31,7 +31,14 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
-from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, formerly, report_ignored
+from collect_node.plugin.options import (
+    InvalidOption,
+    OptionProblem,
+    PluginUsage,
+    about,
+    formerly,
+    report_ignored,
+)
 from plugins.sql.columns import Fitter
 from plugins.sql.connection import SqlOptions, connected, paths
 from plugins.sql.database import KIND, KINDS, Database
@@ -98,7 +105,7 @@ class SqlSinkOptions(SqlOptions):
                     remedy="name one of them; only digits may follow in brackets, as in decimal(10,2)",
                 )
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
         if self.on_delete != "keep" and usage.mode != "upsert":
             yield report_ignored(

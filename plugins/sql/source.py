@@ -34,7 +34,7 @@ from collect_node.plugin import (
     Stream,
     ordering,
 )
-from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, report_ignored
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.boundary import Note, find_future_limit
 from plugins.files.reading.source import BATCH
 from plugins.sql import relation
@@ -99,7 +99,7 @@ class SqlSourceOptions(SqlOptions):
                 "query" if self.query else "table", "contains a NUL character", remedy="remove it"
             )
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
         if self.exclude and (self.table is not None or self.query is not None):
             yield report_ignored("exclude", "with table or query", "collect a whole schema")
@@ -186,7 +186,7 @@ class SqlSource(Source[SqlSourceOptions]):
             )  # then the search pages through the rows by their key
             adapted = one.adapt(irregular=paged and await inspect_key(db, one), index_order=True)
             values.append(await find_max_value(db, adapted, request, since, latest))
-        top = functools.reduce(ordering.highest, values)
+        top = functools.reduce(ordering.pick_higher, values)
         if top is None:
             return UpperBound(since.value, latest)
         pending = msgspec.convert(request.source_state.get(PENDING), PendingBound | None)
@@ -195,12 +195,12 @@ class SqlSource(Source[SqlSourceOptions]):
             self.source_state[PENDING] = msgspec.to_builtins(still_pending)
         if horizon is None:
             return UpperBound(top, latest)
-        safe = ordering.highest(since.value, horizon.value)
+        safe = ordering.pick_higher(since.value, horizon.value)
         if since.keyed:  # rows may come again, so collect them all and hold back only the cursor
-            safe = LOWEST.get((ordering.parse(top) or [0])[0]) if safe is None else safe
+            safe = LOWEST.get((ordering.to_sort_key(top) or [0])[0]) if safe is None else safe
             if safe is not None:
                 return UpperBound(top, latest, horizon=safe)
-        if safe == since.value and ordering.after(safe)(top):
+        if safe == since.value and ordering.build_cursor_filter(safe)(top):
             await self.context.alert(
                 f"{db.where}: new rows are not collected until open transactions end (process ids: "
                 f"{list(horizon.processes)}), because these may still commit rows with a lower {since.field!r}"

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Self, TypeVar
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
-from collect_node.plugin.exact_json import are_many
+from collect_node.plugin.exact_json import has_long_numbers
 from plugins.sql.database import (
     VALUE,
     Column,
@@ -275,7 +275,9 @@ class Sqlite(Database):
         )
 
     def may_refuse(self, records: Sequence[Record], text: bytes) -> bool:
-        return are_many(text) and any(_is_large(value) for record in records for value in record.values())
+        return has_long_numbers(text) and any(
+            _is_large(value) for record in records for value in record.values()
+        )
 
     def refusal(self, value: Any, text: bytes) -> str:  # noqa: ARG002 -- for others
         remedy = 'give the field the type "text" with the transform fields'

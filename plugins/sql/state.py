@@ -62,7 +62,7 @@ def encoded(value: Any) -> str:
 def age(run: Sequence[Any]) -> tuple[int, Any, str]:
     """Sorts runs, given as generation and name, from old to new."""
     generation, name = run
-    return (generation, ordering.parse(name), name)
+    return (generation, ordering.to_sort_key(name), name)
 
 
 class State:

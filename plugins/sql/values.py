@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from decimal import Decimal
 from typing import Any
 
-from collect_node.plugin.exact_json import EXACT, to_json
+from collect_node.plugin.exact_json import FLOAT_DIGITS, to_json
 from plugins.sql.database import Column
 
 EXACT_INTEGER = 18
@@ -26,7 +26,7 @@ def decimal(precision: int, scale: int) -> tuple[str, Callable[[Any], Any] | Non
         return "decimal", None
     if scale == 0 and precision <= EXACT_INTEGER:
         return f"decimal({precision},0)", int
-    return f"decimal({precision},{scale})", float if precision <= EXACT else None
+    return f"decimal({precision},{scale})", float if precision <= FLOAT_DIGITS else None
 
 
 def iso(text: str) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from collect_node.plugin import Record, ordering
-from collect_node.plugin.exact_json import text_of
+from collect_node.plugin.exact_json import to_text
 
 _SIGN = re.compile("!=|<=|>=|==?|<|>")
 _ORDERS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
@@ -28,17 +28,17 @@ def condition(text: str) -> Callable[[Record], bool]:
     sign, wanted = match[0], _key(value)
     if sign not in _ORDERS:
         equal = sign != "!="
-        return lambda record: (_key(ordering.value_of(record, field)) == wanted) is equal
+        return lambda record: (_key(ordering.get_field(record, field)) == wanted) is equal
     if wanted is None:
         raise ValueError(f"{sign} cannot be used with an empty value")
     compare, domain = _ORDERS[sign], wanted[0]
 
     def passes(record: Record) -> bool:
-        key = _key(ordering.value_of(record, field))
+        key = _key(ordering.get_field(record, field))
         return key is not None and key[0] == domain and bool(compare(key, wanted))
 
     return passes
 
 
-def _key(value: Any) -> ordering.Key | None:
-    return ordering.parse(text_of(value) if isinstance(value, bool | list | dict) else value)
+def _key(value: Any) -> ordering.SortKey | None:
+    return ordering.to_sort_key(to_text(value) if isinstance(value, bool | list | dict) else value)

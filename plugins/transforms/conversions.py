@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Sequence
 from decimal import Decimal
 from typing import Any
 
-from collect_node.plugin.exact_json import text_of
+from collect_node.plugin.exact_json import to_text
 from plugins import formats
 from plugins.files.reading.casts import Cast, Type, cast
 
@@ -37,6 +37,6 @@ def _converted(
 ) -> list[Any]:
     """Nulls do not reach the cast: without them it converts whole columns, in a fraction of the time."""
     values = [None if isinstance(value, str) and value in nothing else value for value in values]
-    texts = [text_of(value) for value in values if type(value) not in done]
+    texts = [to_text(value) for value in values if type(value) not in done]
     others = iter(change.column(texts)[0] if texts else ())
     return [value if type(value) in done else next(others) for value in values]

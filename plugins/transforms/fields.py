@@ -14,7 +14,14 @@ from typing import Annotated, Any
 import msgspec
 
 from collect_node.plugin import Batch, Permanent, PluginContext, PluginOptions, Record, Rejected, Transform
-from collect_node.plugin.options import InvalidOption, OptionProblem, Secret, Usage, about, report_ignored
+from collect_node.plugin.options import (
+    InvalidOption,
+    OptionProblem,
+    PluginUsage,
+    Secret,
+    about,
+    report_ignored,
+)
 from plugins import formats
 from plugins.files.reading.casts import Type
 from plugins.transforms.conditions import condition
@@ -99,7 +106,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
             except ValueError as error:
                 raise InvalidOption("where", f"{text!r}: {error}", allowed='such as "price >= 10"') from None
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.null and not self.types:
             yield report_ignored(
                 "null", "without types", 'name its fields there, such as types = { note = "text" }'

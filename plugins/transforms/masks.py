@@ -4,7 +4,7 @@ import hmac
 from collections.abc import Callable
 from typing import Any, Literal
 
-from collect_node.plugin.exact_json import text_of
+from collect_node.plugin.exact_json import to_text
 
 Mask = Literal["hash", "last4", "redact"]
 HIDDEN = "***"
@@ -19,7 +19,7 @@ def mask(kind: Mask, key: str) -> Callable[[Any], Any]:
 
     ways: dict[Mask, Callable[[str], str]] = {"hash": hashed, "last4": _last4, "redact": lambda _: HIDDEN}
     hide = ways[kind]
-    return lambda value: value if value is None or value == "" else hide(text_of(value))
+    return lambda value: value if value is None or value == "" else hide(to_text(value))
 
 
 def _last4(text: str) -> str:

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from collect_node.plugin import Batch, Dropped, Permanent, PluginContext, PluginOptions, Rejected, Transform
-from collect_node.plugin.exact_json import text_of
+from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption, about
 
 MOST = 1000
@@ -104,6 +104,6 @@ def _without(batch: Batch, new: Sequence[str]) -> Batch:
         values = [record[name] for record in batch.records if name in record]
         if values:
             reason = f"values of the new field {_label(batch.stream, name)!r}"
-            dropped.append(Dropped(reason, len(values), text_of(values[0]), expected=True))
+            dropped.append(Dropped(reason, len(values), to_text(values[0]), expected=True))
     records = [{name: value for name, value in record.items() if name not in new} for record in batch.records]
     return msgspec.structs.replace(batch, records=records, dropped=dropped)

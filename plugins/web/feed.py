@@ -28,7 +28,7 @@ from collect_node.plugin import (
     Retryable,
     Source,
 )
-from collect_node.plugin.options import MaybeSecret, about, check_headers, needs
+from collect_node.plugin.options import MaybeSecret, about, check_headers, require_package
 from plugins.http.answer import judge
 from plugins.http.client import Client
 from plugins.http.fetch import Answer, Request
@@ -54,7 +54,7 @@ class FeedOptions(PluginOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "news")] = ""
 
     def __post_init__(self) -> None:
-        needs("url", "feedparser", "web")
+        require_package("url", "feedparser", "web")
         check_address("url", self.url)
         check_headers(self.headers)
 

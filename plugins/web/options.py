@@ -5,7 +5,7 @@ from typing import Annotated
 import msgspec
 
 from collect_node.plugin import PluginOptions
-from collect_node.plugin.options import InvalidOption, MaybeSecret, about, check_headers, needs
+from collect_node.plugin.options import InvalidOption, MaybeSecret, about, check_headers, require_package
 from plugins.http.options import LARGEST
 from plugins.http.session import CONNECTIONS_PER_HOST
 from plugins.web.page import Selectors, selector_fault
@@ -63,9 +63,9 @@ class CrawlOptions(PluginOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "pages")] = ""
 
     def __post_init__(self) -> None:
-        needs("urls", "selectolax", "web")
-        needs("urls", "protego", "web")
-        needs("urls", "webencodings", "web")
+        require_package("urls", "selectolax", "web")
+        require_package("urls", "protego", "web")
+        require_package("urls", "webencodings", "web")
         check_headers({**self.headers, "User-Agent": self.user_agent})
         for url in self.urls:
             check_address("urls", url)

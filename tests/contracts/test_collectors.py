@@ -14,7 +14,7 @@ import pytest
 from aiohttp import web
 
 from collect_node.plugin import Range, Record, Since
-from collect_node.plugin.testing import FolderRoots, check_collector
+from collect_node.plugin.testing import FolderRoots, check_source
 from plugins.bench import BenchSource
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.json import JsonSource
@@ -70,7 +70,7 @@ def as_jsonl(rows: list[Record]) -> bytes:
 
 async def check(kind: Any, options: dict[str, Any], folder: Path, name: str) -> None:
     request, expected = REQUESTS[name]
-    await check_collector(
+    await check_source(
         kind,
         kind.Options(**options),
         roots=FolderRoots(folder),
@@ -140,7 +140,7 @@ async def test_sql(tmp_path: Path, name: str, options: dict[str, Any]) -> None:
     request, expected = wanted[name]
     if options.get("key") == "number":
         expected = [{**row, "number": int(row["id"])} for row in expected]
-    await check_collector(
+    await check_source(
         SqlSource,
         SqlSource.Options(path="rows.db", **options),
         roots=FolderRoots(tmp_path),
@@ -161,7 +161,7 @@ async def test_http(name: str) -> None:
     request, expected = REQUESTS[name]
     async with serving() as api:
         api.handler = pages
-        await check_collector(
+        await check_source(
             HttpSource,
             HttpSource.Options(url=api.url(), params={"page": "{page}"}),
             http=api.pool.session,
@@ -172,10 +172,10 @@ async def test_http(name: str) -> None:
 
 
 async def test_bench() -> None:
-    found = await check_collector(BenchSource, BenchSource.Options(records=20, columns=3, record_bytes=30))
+    found = await check_source(BenchSource, BenchSource.Options(records=20, columns=3, record_bytes=30))
     assert [record["c1"] for record in found] == [str(number) for number in range(20)]
     assert len(found[0]) == 3
-    assert await check_collector(BenchSource, BenchSource.Options(payload="x" * 200)) == []
+    assert await check_source(BenchSource, BenchSource.Options(payload="x" * 200)) == []
 
 
 @requests
@@ -201,7 +201,7 @@ async def test_lines(tmp_path: Path, name: str) -> None:
     (tmp_path / "rows.log").write_text("".join(f"{row['id']} {row['at']} {row['text']}\n" for row in rows))
     request, expected = REQUESTS[name]
     ids = {row["id"] for row in expected}
-    await check_collector(
+    await check_source(
         LinesSource,
         LinesSource.Options(path="rows.log", pattern=r"(?P<id>\d+) (?P<at>\S+) (?P<text>\d+)"),
         roots=FolderRoots(tmp_path),

@@ -11,7 +11,7 @@ from pymongo import MongoClient
 from pymongo.database import Database
 
 from collect_node.plugin import CollectContext, Range, Record, ShardPlan, Since
-from collect_node.plugin.testing import Target, check_collector, check_sink, plugin_context
+from collect_node.plugin.testing import SinkTarget, check_sink, check_source, make_context
 from plugins.mongodb.changes import MongoChanges
 from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
@@ -75,7 +75,7 @@ async def test_source(mongodb: str, database: Database[dict[str, Any]], name: st
     database.rows.insert_many(ROWS)
     request, expected = REQUESTS[name]
     options = MongoSource.Options(url=url_of(mongodb, database), collection="rows")
-    await check_collector(MongoSource, options, request=request, expected=expected, sizes=(3, 1000))
+    await check_source(MongoSource, options, request=request, expected=expected, sizes=(3, 1000))
 
 
 async def test_values_that_cannot_be_compared_are_counted(
@@ -85,7 +85,7 @@ async def test_values_that_cannot_be_compared_are_counted(
     database.rows.insert_many([{"_id": number, "at": day} for number, day in enumerate(days)])
     options = MongoSource.Options(url=url_of(mongodb, database), collection="rows")
     source = MongoSource()
-    await source.initialize(plugin_context(options))
+    await source.initialize(make_context(options))
     request = full(mode="range", range=RANGE)
     batches = [
         batch
@@ -107,7 +107,7 @@ async def test_documents_of_all_sizes(mongodb: str, database: Database[dict[str,
     database.rows.insert_many([{"_id": number, "text": "x" * size} for number, size in enumerate(sizes)])
     source = MongoSource()
     options = MongoSource.Options(url=url_of(mongodb, database), collection="rows")
-    await source.initialize(plugin_context(options))
+    await source.initialize(make_context(options))
     context = CollectContext(request=full(), shard=ShardPlan(key="0000"))
     batches = [batch async for batch in source.collect(context)]
     await source.shutdown()
@@ -120,17 +120,17 @@ async def test_ids_of_all_kinds(mongodb: str, database: Database[dict[str, Any]]
     ids = [*range(5), *"abcde", *(ObjectId() for _ in range(5)), 2.5, b"x", DAY, {"b": 1, "a": 2}, True]
     database.rows.insert_many([{"_id": one} for one in ids])
     options = MongoSource.Options(url=url_of(mongodb, database), collection="rows")
-    found = await check_collector(MongoSource, options, request=full(hints={"shards": 4}))
+    found = await check_source(MongoSource, options, request=full(hints={"shards": 4}))
     assert len(found) == len(ids)
 
 
 @pytest.mark.parametrize("mode", sorted(MongoSink.modes))
 async def test_sink(mongodb: str, database: Database[dict[str, Any]], mode: str) -> None:
-    def target(name: str) -> Target:
+    def target(name: str) -> SinkTarget:
         def stored() -> list[Record]:
             return list(database[name].find({}, {"_id": 0}))
 
-        return Target(
+        return SinkTarget(
             options=MongoSink.Options(url=url_of(mongodb, database), collection=name),
             stored=stored,
             mode=mode,
@@ -144,11 +144,11 @@ async def test_changes(mongodb: str, database: Database[dict[str, Any]]) -> None
     """The documents that are there, then what happened since the last run."""
     database.rows.insert_many([{"_id": number} for number in range(5)])
     options = MongoChanges.Options(url=url_of(mongodb, database), collection="rows", idle_timeout=0.1)
-    found = await check_collector(MongoChanges, options, request=full(mode="incremental"), sizes=(2,))
+    found = await check_source(MongoChanges, options, request=full(mode="incremental"), sizes=(2,))
     assert found == [{"_id": number, "_change": "read"} for number in range(5)]
 
     source = MongoChanges()
-    await source.initialize(plugin_context(options))
+    await source.initialize(make_context(options))
     (*_, batch) = [
         one
         async for one in source.collect(
@@ -160,7 +160,7 @@ async def test_changes(mongodb: str, database: Database[dict[str, Any]]) -> None
     database.rows.insert_one({"_id": 5, "a": 1})
     database.rows.update_one({"_id": 5}, {"$set": {"a": 2}})
     database.rows.delete_one({"_id": 0})
-    found = await check_collector(MongoChanges, options, request=request, sizes=(1, 100))
+    found = await check_source(MongoChanges, options, request=request, sizes=(1, 100))
     assert all(record.pop("_changed_at")[:2] == "20" for record in found)
     assert found == [
         {"_id": 5, "a": 1, "_change": "insert"},

@@ -1,6 +1,6 @@
 """The contract of the RabbitMQ plugins, on a server."""
 
-from collect_node.plugin.testing import Target, check_collector, check_sink
+from collect_node.plugin.testing import SinkTarget, check_sink, check_source
 from plugins.rabbitmq.sink import RabbitSink
 from plugins.rabbitmq.source import RabbitSource
 from tests.plugins.queues import Queue
@@ -13,12 +13,14 @@ async def test_source(rabbitmq: str) -> None:
     await queue.put(rows)
     options = RabbitSource.Options(url=rabbitmq, queue=queue.name, idle_timeout=0.3)
     request = full(mode="incremental")
-    await check_collector(RabbitSource, options, request=request, expected=rows, sizes=(7,))
+    await check_source(RabbitSource, options, request=request, expected=rows, sizes=(7,))
 
 
 async def test_sink(rabbitmq: str) -> None:
-    def target(_: str) -> Target:
+    def target(_: str) -> SinkTarget:
         queue = Queue(rabbitmq)
-        return Target(options=RabbitSink.Options(url=rabbitmq, routing_key=queue.name), stored=queue.messages)
+        return SinkTarget(
+            options=RabbitSink.Options(url=rabbitmq, routing_key=queue.name), stored=queue.messages
+        )
 
     await check_sink(RabbitSink, target)

@@ -9,7 +9,7 @@ import pytest
 from redis import Redis
 
 from collect_node.plugin import Record, Since
-from collect_node.plugin.testing import Target, check_collector, check_sink
+from collect_node.plugin.testing import SinkTarget, check_sink, check_source
 from plugins.redis.keys import RedisSource
 from plugins.redis.lists import RedisList
 from plugins.redis.sink import RedisSink
@@ -36,7 +36,7 @@ async def test_keys(redis: str, client: Any) -> None:
     ):  # each moves a part of the table that the server is enlarging, which changes the order
         client.get("other")
     options = RedisSource.Options(url=redis, keys="row:*")
-    await check_collector(RedisSource, options, expected=expected, sizes=(20, 1000))
+    await check_source(RedisSource, options, expected=expected, sizes=(20, 1000))
 
 
 async def test_stream(redis: str, client: Any) -> None:
@@ -44,12 +44,10 @@ async def test_stream(redis: str, client: Any) -> None:
         {"_id": client.xadd("contract", {"id": number}), "id": str(number)} for number in range(60)
     ]
     options = RedisStream.Options(url=redis, key="contract", idle_timeout=0.1)
-    await check_collector(
-        RedisStream, options, request=full(mode="incremental"), expected=expected, sizes=(20,)
-    )
+    await check_source(RedisStream, options, request=full(mode="incremental"), expected=expected, sizes=(20,))
     since = Since("", [expected[49]["_id"], 50])
     request = full(mode="incremental", since=since)
-    await check_collector(RedisStream, options, request=request, expected=expected[50:], sizes=(4,))
+    await check_source(RedisStream, options, request=request, expected=expected[50:], sizes=(4,))
 
 
 @pytest.mark.parametrize("side", ["left", "right"])
@@ -58,7 +56,7 @@ async def test_list(redis: str, client: Any, side: Literal["left", "right"]) -> 
     name = f"list-{side}"
     client.rpush(name, *map(json.dumps, rows if side == "left" else reversed(rows)))
     options = RedisList.Options(url=redis, key=name, side=side, idle_timeout=0.1)
-    found = await check_collector(
+    found = await check_source(
         RedisList, options, request=full(mode="incremental"), expected=rows, sizes=(7,)
     )
     assert found == rows
@@ -74,10 +72,10 @@ async def test_sink(redis: str, client: Any, kind: str) -> None:
             return typed([fields for _, fields in client.xrange(name)])
         return typed([client.hgetall(key) for key in client.keys(f"{name}:*")])
 
-    def target(_: str) -> Target:
+    def target(_: str) -> SinkTarget:
         name = f"sink-{next(_names)}"
         options: dict[str, Any] = {kind: f"{name}:{{id}}" if kind == "hash" else name}
-        return Target(
+        return SinkTarget(
             options=RedisSink.Options(url=redis, **options),
             stored=lambda: stored(name),
             mode="upsert" if kind == "hash" else "append",

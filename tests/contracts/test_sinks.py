@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.plugin.testing import FolderRoots, Target, check_sink
+from collect_node.plugin.testing import FolderRoots, SinkTarget, check_sink
 from plugins.bench import DiscardSink
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
@@ -34,8 +34,8 @@ async def test_csv(tmp_path: Path, mode: str) -> None:
 
 @pytest.mark.parametrize("mode", sorted(SqlSink.modes))
 async def test_sqlite(tmp_path: Path, mode: str) -> None:
-    def target(name: str) -> Target:
-        return Target(
+    def target(name: str) -> SinkTarget:
+        return SinkTarget(
             options=SqlSink.Options(path=f"{name}.db", table='we"ird'),
             stored=functools.partial(table_stored, tmp_path / f"{name}.db", 'we"ird'),
             roots=FolderRoots(tmp_path),
@@ -48,7 +48,7 @@ async def test_sqlite(tmp_path: Path, mode: str) -> None:
 
 @pytest.mark.parametrize("mode", sorted(DiscardSink.modes))
 async def test_discard(mode: str) -> None:
-    await check_sink(DiscardSink, lambda _: Target(options=DiscardSink.Options(), stored=None, mode=mode))
+    await check_sink(DiscardSink, lambda _: SinkTarget(options=DiscardSink.Options(), stored=None, mode=mode))
 
 
 @pytest.mark.parametrize("mode", sorted(ParquetSink.modes))
@@ -58,6 +58,6 @@ async def test_parquet(tmp_path: Path, mode: str) -> None:
 
 
 async def test_a_mode_that_the_sink_does_not_declare() -> None:
-    target = Target(options=CsvSink.Options(path="out"), stored=None, mode="upsert")
+    target = SinkTarget(options=CsvSink.Options(path="out"), stored=None, mode="upsert")
     with pytest.raises(AssertionError, match="modes: 'upsert' is not among them"):
         await check_sink(CsvSink, lambda _: target)

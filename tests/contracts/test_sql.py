@@ -3,7 +3,7 @@
 import pytest
 
 from collect_node.plugin import Range, Record, Since
-from collect_node.plugin.testing import Target, check_collector, check_sink
+from collect_node.plugin.testing import SinkTarget, check_sink, check_source
 from plugins.sql import shards
 from plugins.sql.sink import SqlSink
 from plugins.sql.source import SqlSource
@@ -75,13 +75,13 @@ async def test_source(base: Base, table: str, name: str, monkeypatch: pytest.Mon
     fill(base, table)
     request, expected = REQUESTS[name]
     options, rows = SqlSource.Options(url=base.url, table="t"), [*map(trimmed, expected)]
-    await check_collector(SqlSource, options, request=request, expected=rows, sizes=(13, 1000))
+    await check_source(SqlSource, options, request=request, expected=rows, sizes=(13, 1000))
 
 
 @pytest.mark.parametrize("mode", sorted(SqlSink.modes))
 async def test_sink(base: Base, mode: str) -> None:
-    def target(name: str) -> Target:
-        return Target(
+    def target(name: str) -> SinkTarget:
+        return SinkTarget(
             options=SqlSink.Options(url=base.url, table=f'we"`ird {name}'),
             stored=lambda: base.table(f'we"`ird {name}'),
             mode=mode,

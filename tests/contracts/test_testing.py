@@ -25,12 +25,12 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.testing import (
     FolderRoots,
-    Target,
-    check_collector,
+    SinkTarget,
     check_failure,
     check_sink,
+    check_source,
     check_transform,
-    plugin_context,
+    make_context,
 )
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.starter.sink import SinkOptions, StarterSink
@@ -75,12 +75,12 @@ class IgnoresTheLimit(StarterSource):
 )
 async def test_a_faulty_source_is_found(kind: type[StarterSource], rule: str) -> None:
     with pytest.raises(AssertionError, match=rule):
-        await check_collector(kind, AREA)
+        await check_source(kind, AREA)
 
 
 async def test_a_source_that_cannot_be_cancelled_is_found() -> None:
     with pytest.raises(RuntimeError, match="ignored GeneratorExit"):
-        await check_collector(HoldsOn, AREA)
+        await check_source(HoldsOn, AREA)
 
 
 async def test_a_source_that_cannot_be_read_has_to_say_so(tmp_path: Path) -> None:
@@ -101,8 +101,8 @@ class KeepsAll(StarterSink):
 async def test_a_sink_that_keeps_replaced_records_is_found(tmp_path: Path) -> None:
     from plugins.starter.tests.test_sink import stored
 
-    def target(name: str) -> Target:
-        return Target(
+    def target(name: str) -> SinkTarget:
+        return SinkTarget(
             options=SinkOptions(path=f"{name}.db"),
             stored=lambda: stored(tmp_path / f"{name}.db"),
             roots=FolderRoots(tmp_path),
@@ -116,7 +116,7 @@ async def test_a_sink_that_keeps_replaced_records_is_found(tmp_path: Path) -> No
 
 async def test_the_starter_sink_keeps_all_digits(tmp_path: Path) -> None:
     sink = StarterSink()
-    await sink.initialize(plugin_context(SinkOptions(path="a.db"), roots=FolderRoots(tmp_path)))
+    await sink.initialize(make_context(SinkOptions(path="a.db"), roots=FolderRoots(tmp_path)))
     await sink.open(SinkContext(task="task", run="run", shard="0"))
     await sink.write(Batch("", [{"price": Decimal("0.12345678901234567890")}], None, 1))
     await sink.commit(None, Checkpoint(1))

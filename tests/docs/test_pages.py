@@ -22,7 +22,7 @@ from node.config.config import load
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from plugins.option_decoding import OptionErrors, decode, schema
+from plugins.option_decoding import OptionErrors, build_schema, decode_options
 from plugins.reference import tables
 from plugins.registry import PluginInfo
 from tests.docs.blocks import DOCS, PLUGIN, TEXTS, TUTORIALS, blocks, examples
@@ -172,7 +172,7 @@ def test_a_plugin_accepts_the_examples_of_its_options(info: PluginInfo) -> None:
     for pointer, table in _single_options(info.options):
         problems: Sequence[OptionProblem] = ()
         try:
-            decode(plugin.Options, FIELDS | table if info.name == "fields" else table)
+            decode_options(plugin.Options, FIELDS | table if info.name == "fields" else table)
         except OptionErrors as refused:
             problems = refused.problems
         assert not [each for each in problems if f"{each.pointer}/".startswith(f"{pointer}/")]
@@ -180,7 +180,7 @@ def test_a_plugin_accepts_the_examples_of_its_options(info: PluginInfo) -> None:
 
 def test_a_task_accepts_the_examples_of_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(PLUGIN)
-    for _, table in _single_options(schema(TaskFile)):
+    for _, table in _single_options(build_schema(TaskFile)):
         ((key, value),) = table.items()
         task: dict[str, Any] = {
             "source": {"plugin": "csv", "path": "in.csv"},

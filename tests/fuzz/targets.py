@@ -32,7 +32,7 @@ from node.spec.problems import InvalidSpec
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.http.source import HttpSource
-from plugins.option_decoding import OptionErrors, decode
+from plugins.option_decoding import OptionErrors, decode_options
 from plugins.sql.source import SqlSource
 from state import envelope
 from state import facts as model
@@ -205,7 +205,7 @@ def options(data: bytes) -> None:
         return
     for plugin in (CsvSource, HttpSource, SqlSource, JsonlSink):
         try:
-            decode(plugin.Options, value)
+            decode_options(plugin.Options, value)
         except OptionErrors as error:
             assert error.problems
             assert all(problem.message for problem in error.problems)

@@ -19,7 +19,7 @@ from collect_node.plugin import (
     SinkContext,
     ordering,
 )
-from collect_node.plugin.testing import TASK, FolderRoots, plugin_context
+from collect_node.plugin.testing import TASK_ID, FolderRoots, make_context
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.sql.sink import SqlSink
 from tests.plugins.sample_data import jsonl_stored, table_stored
@@ -67,7 +67,7 @@ class Copy:
         self._runs += 1
         inclusive = self._keyed or self.cursor is None
         request = CollectRequest(
-            task=TASK,
+            task=TASK_ID,
             run=f"{self._runs:04d}",
             mode="incremental" if field else "full",
             since=Since(field, self.cursor, inclusive, self._keyed) if field else None,
@@ -83,17 +83,17 @@ class Copy:
         finally:
             await source.shutdown()
         sink = await self._start_sink()
-        await sink.publish(RunSummary(task=TASK, run=request.run, shards=[plan.key for plan in plans]))
+        await sink.publish(RunSummary(task=TASK_ID, run=request.run, shards=[plan.key for plan in plans]))
         await sink.shutdown()
-        self.cursor = through_json(ordering.cursor_after(self.cursor, highs))
+        self.cursor = through_json(ordering.advance_cursor(self.cursor, highs))
         self._notes |= through_json(dict(source.source_state))
 
     async def _copy_shard(self, source: Any, request: CollectRequest, plan: ShardPlan) -> Any:
         """Returns the highest value of the cursor field."""
-        sink, high = await self._start_sink(), ordering.High()
+        sink, high = await self._start_sink(), ordering.MaxValue()
         key, mode = (["n"], "upsert") if self._keyed else ([], "append")
         try:
-            shard = SinkContext(task=TASK, run=request.run, shard=plan.key, key=key, mode=mode)
+            shard = SinkContext(task=TASK_ID, run=request.run, shard=plan.key, key=key, mode=mode)
             position = (await sink.open(shard)).position
             for _ in range(200):
                 context = CollectContext(request=request, shard=plan, resume=position, batch_records=3)
@@ -111,8 +111,8 @@ class Copy:
                     records = [{"n": record["n"], "v": record["v"]} for record in batch.records]
                     await sink.write(msgspec.structs.replace(batch, records=records, fields={}))
                     self.dead_letters.update((letter.raw["n"], letter.raw["v"]) for letter in batch.rejected)
-                    values = ordering.values_of(batch.records, request.since.field) if request.since else []
-                    high = high.over(values if batch.max_cursor is None else [batch.max_cursor])
+                    values = ordering.get_column(batch.records, request.since.field) if request.since else []
+                    high = high.include_values(values if batch.max_cursor is None else [batch.max_cursor])
                     end = through_json(batch.end)
                 await sink.commit(position, Checkpoint(end))
                 position = end
@@ -120,7 +120,7 @@ class Copy:
                     break
         finally:
             await sink.shutdown()
-        return high.value(text=ordering.of_texts(self.cursor))
+        return high.to_cursor(text=ordering.is_text_cursor(self.cursor))
 
     async def _start_sink(self) -> Any:
         if self._keyed:
@@ -128,7 +128,7 @@ class Copy:
         return await self._start(JsonlSink(), JsonlSink.Options(path=self._name))
 
     async def _start(self, plugin: Any, options: Any) -> Any:
-        context = plugin_context(options, roots=FolderRoots(self._folder))
+        context = make_context(options, roots=FolderRoots(self._folder))
         await plugin.initialize(msgspec.structs.replace(context, alert=self._alert))
         return plugin
 

@@ -20,7 +20,7 @@ from plugins.http.options import HttpOptions
 from plugins.http.session import Web
 from plugins.http.source import HttpSource
 from plugins.net import NetworkRules
-from plugins.option_decoding import resolve
+from plugins.option_decoding import resolve_options
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 NOW = 1_700_000_000.0
@@ -58,7 +58,7 @@ class Api:
         return f"http://{host}:{self.server.port}{path}"
 
     async def collector(self, secrets: dict[str, str] | None = None, **options: Any) -> HttpSource:
-        made = resolve(HttpOptions, {"url": self.url(), **options}, (secrets or {}).get)
+        made = resolve_options(HttpOptions, {"url": self.url(), **options}, (secrets or {}).get)
         collector = HttpSource()
         await collector.initialize(
             PluginContext(

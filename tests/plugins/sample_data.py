@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Record, Rejected, ShardPlan
-from collect_node.plugin.testing import RUN, TASK, FolderRoots, Target, plugin_context
+from collect_node.plugin.testing import FIRST_RUN, TASK_ID, FolderRoots, SinkTarget, make_context
 
 DATA = Path(__file__).parents[3] / "shared" / "data"
 EXAMPLES = Path(__file__).parents[2] / "examples" / "data"
@@ -21,7 +21,7 @@ needs_data = pytest.mark.skipif(not DATA.is_dir(), reason="the shared data is no
 
 
 def full(**changes: Any) -> CollectRequest:
-    return CollectRequest(**{"task": TASK, "run": RUN, **changes})
+    return CollectRequest(**{"task": TASK_ID, "run": FIRST_RUN, **changes})
 
 
 async def collected(
@@ -30,7 +30,7 @@ async def collected(
     """Plans, records and rejects of a whole run."""
     request = request or full()
     collector = make()
-    await collector.initialize(plugin_context(options, roots=FolderRoots(folder)))
+    await collector.initialize(make_context(options, roots=FolderRoots(folder)))
     records: list[Record] = []
     rejected: list[Rejected] = []
     try:
@@ -50,7 +50,7 @@ async def drops(
     """What a whole run leaves out, added up by reason."""
     request = request or full()
     collector = make()
-    await collector.initialize(plugin_context(options, roots=FolderRoots(folder)))
+    await collector.initialize(make_context(options, roots=FolderRoots(folder)))
     found: dict[str, Dropped] = {}
     for plan in await collector.plan(request):
         async for batch in collector.collect(CollectContext(request=request, shard=plan)):
@@ -118,9 +118,9 @@ def _has(db: sqlite3.Connection, table: str) -> bool:
 
 def folder_target(
     base: Path, options: type, read: Callable[[Path], list[Record]], mode: str
-) -> Callable[[str], Target]:
-    def target(name: str) -> Target:
-        return Target(
+) -> Callable[[str], SinkTarget]:
+    def target(name: str) -> SinkTarget:
+        return SinkTarget(
             options=options(path=name),
             stored=functools.partial(read, base / name),
             roots=FolderRoots(base),

@@ -25,11 +25,11 @@ from collect_node.plugin import (
     Since,
     SinkContext,
 )
-from collect_node.plugin.testing import Counters, FolderRoots, plugin_context
+from collect_node.plugin.testing import FolderRoots, MemoryMetrics, make_context
 from plugins.bridges.airbyte import AirbyteSource
 from plugins.bridges.lines import ExecSink, ExecSource
 from plugins.bridges.singer import TapSource, TargetSink
-from plugins.option_decoding import OptionErrors, decode
+from plugins.option_decoding import OptionErrors, decode_options
 from tests.node.transport.kit import until
 
 PROGRAM = (sys.executable, "-IS", str(Path(__file__).with_name("program.py")))
@@ -43,12 +43,12 @@ CATALOG = {"streams": [{"tap_stream_id": name, "schema": SCHEMA} for name in ("o
 
 class Bridge:
     def __init__(self, folder: Path) -> None:
-        self.folder, self.metrics = folder, Counters()
-        self.context = plugin_context(None, roots=FolderRoots(folder))
+        self.folder, self.metrics = folder, MemoryMetrics()
+        self.context = make_context(None, roots=FolderRoots(folder))
 
     async def make(self, kind: Any, script: str = "", **options: Any) -> Any:
         programs = {"it": Program(("sh", "-c", script) if script else PROGRAM), "gone": Program(("no-such",))}
-        plugin, decoded = kind(), decode(kind.Options, {"program": "it", **options})
+        plugin, decoded = kind(), decode_options(kind.Options, {"program": "it", **options})
         await plugin.initialize(
             msgspec.structs.replace(self.context, options=decoded, programs=programs, metrics=self.metrics)
         )

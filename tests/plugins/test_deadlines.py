@@ -22,10 +22,10 @@ from redis import Redis
 from yarl import URL
 
 from collect_node.plugin import Batch, Checkpoint, CollectContext, Retryable, RunSummary, SinkContext
-from collect_node.plugin.testing import FolderRoots, plugin_context
+from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.http.session import Web
 from plugins.net import NetworkRules
-from plugins.option_decoding import resolve
+from plugins.option_decoding import resolve_options
 from tests.plugins.buckets import Files
 from tests.plugins.http_server import always, serving
 from tests.plugins.queues import Queue
@@ -140,8 +140,8 @@ async def run_plugin(plugin: str, options: dict[str, Any], folder: Path) -> None
     role, name = plugin.split()
     kind = PLUGINS.get("collector" if role == "source" else role, name)
     instance, sessions = kind(), Web(NetworkRules(allow=["127.0.0.0/8"]))
-    given = resolve(kind.Options, options, lambda _: "secret")
-    await instance.initialize(plugin_context(given, roots=FolderRoots(folder), http=sessions.session))
+    given = resolve_options(kind.Options, options, lambda _: "secret")
+    await instance.initialize(make_context(given, roots=FolderRoots(folder), http=sessions.session))
     try:
         if role == "source":
             request = full()

@@ -6,14 +6,14 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Permanent, Stream
-from collect_node.plugin.testing import FolderRoots, plugin_context
+from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSource
 
 
 async def opened(folder: Path, kind: Any, path: str) -> Any:
     collector = kind()
-    await collector.initialize(plugin_context(kind.Options(path=path), roots=FolderRoots(folder)))
+    await collector.initialize(make_context(kind.Options(path=path), roots=FolderRoots(folder)))
     return collector
 
 

@@ -13,7 +13,7 @@ from pymongo import MongoClient
 from redis import Redis
 
 from collect_node.plugin import Batch, Checkpoint, Erasure, Retryable, RunSummary, SinkContext
-from collect_node.plugin.testing import plugin_context
+from collect_node.plugin.testing import make_context
 from node.execution.roots import FolderRoots
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
@@ -37,7 +37,7 @@ class Stored:
 
     def __init__(self, kind: Any, root: Path = Path(), **options: Any) -> None:
         self._kind = kind
-        self._context = plugin_context(kind.Options(**options), roots=FolderRoots({"default": root}))
+        self._context = make_context(kind.Options(**options), roots=FolderRoots({"default": root}))
 
     async def fill(self, run: str = "1", stream: str = "a", records: Any = RECORDS, **mode: Any) -> None:
         sink = self._kind()

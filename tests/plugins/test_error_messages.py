@@ -17,10 +17,10 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Checkpoint, CollectError, RunSummary, SinkContext
-from collect_node.plugin.testing import FolderRoots, plugin_context
+from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.http.session import Web
 from plugins.net import NetworkRules
-from plugins.option_decoding import OptionErrors, decode, resolve
+from plugins.option_decoding import OptionErrors, decode_options, resolve_options
 from tests.plugins.buckets import bucket
 from tests.plugins.databases import Base, postgres
 from tests.plugins.http_server import always, serving
@@ -105,8 +105,11 @@ async def failure(plugin: str, options: Any, folder: Path, network: NetworkRules
     role, _, name = plugin.partition(" ")
     kind = PLUGINS.get(KINDS[role], name)
     session = Web(NetworkRules(allow=["127.0.0.0/8"], ca_file=EXPIRED))
-    made, given = kind(), resolve(kind.Options, options, lambda name: "secret" if name == "S3" else SECRET)
-    context = plugin_context(given, roots=FolderRoots(folder), http=session.session)
+    made, given = (
+        kind(),
+        resolve_options(kind.Options, options, lambda name: "secret" if name == "S3" else SECRET),
+    )
+    context = make_context(given, roots=FolderRoots(folder), http=session.session)
     await made.initialize(replace(context, network=network))
     with pytest.raises(CollectError) as caught:
         await (_read(made) if role == "source" else _write(made))
@@ -472,11 +475,11 @@ def test_missing_package(
     system: str, plugin: str, package: str, extra: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The user hears of it at submit."""
-    monkeypatch.setattr("collect_node.plugin.options._installed", lambda module: module != package)
+    monkeypatch.setattr("collect_node.plugin.options._is_installed", lambda module: module != package)
     role, _, name = plugin.partition(" ")
     options = placed(SYSTEMS[system].options | SYSTEMS[system].plugins[plugin], "127.0.0.1:9")
     with pytest.raises(OptionErrors) as caught:
-        decode(PLUGINS.get(KINDS[role], name).Options, options)
+        decode_options(PLUGINS.get(KINDS[role], name).Options, options)
     (problem,) = caught.value.problems
     assert problem.message == f"needs the package {package}, which is not installed here"
     assert problem.remedy == f"run pip install 'collect-node[{extra}]' on every node, then restart it"

@@ -11,7 +11,7 @@ from pymongo import MongoClient
 from redis import Redis
 
 from collect_node.plugin import Batch, Checkpoint, Record, RunSummary, SinkContext
-from collect_node.plugin.testing import FolderRoots, plugin_context
+from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.messages import read
 from plugins.mongodb.sink import MongoSink
 from plugins.rabbitmq.sink import RabbitSink
@@ -33,7 +33,7 @@ async def put(kind: type[Any], folder: Path | None = None, **options: Any) -> No
     """Each record is a commit, so the second one meets a column for floats."""
     sink = kind()
     roots = None if folder is None else FolderRoots(folder)
-    await sink.initialize(plugin_context(kind.Options(**options), roots=roots))
+    await sink.initialize(make_context(kind.Options(**options), roots=roots))
     await sink.open(SinkContext(task="t", run="r", shard="0"))
     for position, record in enumerate(RECORDS, 1):
         await sink.write(Batch(stream="", records=[record], start=position - 1 or None, end=position))

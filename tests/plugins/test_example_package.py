@@ -20,15 +20,15 @@ import asyncio, json, sys
 from collect_node.plugin import Batch, RecordError
 from collect_node.plugin.options import OptionErrors, decode
 from plugins.registry import Registry
-from collect_node.plugin.testing import check_collector, plugin_context
+from collect_node.plugin.testing import check_source, make_context
 
 registry = Registry.installed()
 info = {f"{one.kind}:{one.name}": one for one in registry.describe()}
 dates, pick = registry.collector("dates"), registry.transform("pick")
 options = decode(dates.Options, {"first": "2024-02-27", "last": "2024-03-02"})
-records = asyncio.run(check_collector(dates, options))
+records = asyncio.run(check_source(dates, options))
 transform = pick()
-asyncio.run(transform.initialize(plugin_context(decode(pick.Options, {"fields": {"date": "day"}}))))
+asyncio.run(transform.initialize(make_context(decode(pick.Options, {"fields": {"date": "day"}}))))
 picked = transform.apply(Batch(stream="", records=records, start=None, end=1)).records
 try:
     transform.apply(Batch(stream="", records=[{"x": 1}], start=None, end=1))

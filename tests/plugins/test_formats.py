@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin.ordering import INSTANT, NUMBER, spell
+from collect_node.plugin.ordering import INSTANT, NUMBER, from_sort_key
 from plugins.formats import Ambiguous, layout, recognise
 
 
@@ -29,7 +29,7 @@ from plugins.formats import Ambiguous, layout, recognise
 def test_times_are_recognised(values: list[Any], name: str, last: str) -> None:
     found = recognise(values, INSTANT)
     assert found is not None
-    assert (found.name, spell(found.read(values[-1]) or (0, ""))) == (name, last)
+    assert (found.name, from_sort_key(found.read(values[-1]) or (0, ""))) == (name, last)
     assert layout(name).read(values[-1]) == found.read(values[-1])
 
 

@@ -9,7 +9,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, Permanent
-from collect_node.plugin.testing import plugin_context
+from collect_node.plugin.testing import make_context
 from plugins.files.stores.bucket import S3, BucketFiles
 from plugins.mongodb.source import MongoSource
 from tests.plugins.http_server import always, serving
@@ -53,7 +53,7 @@ class OnlyLocalhost:
 async def test_the_members_that_a_replica_set_names_are_checked(mongodb: str) -> None:
     options = MongoSource.Options(url=mongodb.replace("127.0.0.1", "localhost") + "/shop", collection="a")
     source = MongoSource()
-    await source.initialize(replace(plugin_context(options), network=OnlyLocalhost()))
+    await source.initialize(replace(make_context(options), network=OnlyLocalhost()))
     try:
         with pytest.raises(Permanent, match=r"127\.0\.0\.1 is refused"):
             await source.check_connection()

@@ -20,7 +20,7 @@ from plugins.files.formats.jsonl import JsonlSource
 from plugins.http.sink import WebhookSink
 from plugins.http.source import HttpSource
 from plugins.mongodb.connection import MongoOptions
-from plugins.option_decoding import OptionErrors, decode, list_recipients, refusal
+from plugins.option_decoding import OptionErrors, check_recipients, decode_options, list_recipients
 from plugins.rabbitmq.connection import RabbitOptions
 from plugins.redis.connection import RedisOptions
 
@@ -67,7 +67,9 @@ def test_the_hosts_in_an_address(address: str, hosts: list[str]) -> None:
 )
 def test_the_hosts_of_a_plugin(plugin: type[Any], options: dict[str, Any], hosts: list[str]) -> None:
     assert (
-        sorted(parse_hosts(url)[0] for url in list_recipients(plugin, decode(plugin.Options, options)))
+        sorted(
+            parse_hosts(url)[0] for url in list_recipients(plugin, decode_options(plugin.Options, options))
+        )
         == hosts
     )
 
@@ -98,13 +100,13 @@ def test_a_plugin_may_name_its_hosts_itself() -> None:
     ],
 )
 def test_which_host_fits(allowed: str, host: str, *, fits: bool) -> None:
-    assert (refusal("API", [allowed], [host]) is None) == fits
+    assert (check_recipients("API", [allowed], [host]) is None) == fits
 
 
 def test_all_hosts_must_fit_and_there_must_be_one() -> None:
-    assert "not to b" in str(refusal("API", ["a"], ["a", "b"]))
-    assert "names no host" in str(refusal("API", ["a"], []))
-    assert "to no host" in str(refusal("API", [], ["a"]))
+    assert "not to b" in str(check_recipients("API", ["a"], ["a", "b"]))
+    assert "names no host" in str(check_recipients("API", ["a"], []))
+    assert "to no host" in str(check_recipients("API", [], ["a"]))
 
 
 @pytest.mark.parametrize(
@@ -170,7 +172,7 @@ INVALID = [
 
 @pytest.mark.parametrize("host", INVALID)
 def test_an_invalid_host_matches_no_binding_and_is_refused_by_each_plugin(host: str) -> None:
-    assert "is not a valid host" in str(refusal("S", ["*.example.com", host], [f"redis://{host}/0"]))
+    assert "is not a valid host" in str(check_recipients("S", ["*.example.com", host], [f"redis://{host}/0"]))
     url = f"https://{host}/a"
     for kind, options in (
         (RedisOptions, {"url": f"redis://{host}/0"}),
@@ -183,7 +185,7 @@ def test_an_invalid_host_matches_no_binding_and_is_refused_by_each_plugin(host: 
         (JsonlSource.Options, {"path": "s3://bucket/a", "s3": {"endpoint": url}}),
     ):
         with pytest.raises(OptionErrors, match=r"host|URL"):
-            decode(kind, options)
+            decode_options(kind, options)
 
 
 @pytest.mark.parametrize(
@@ -191,7 +193,7 @@ def test_an_invalid_host_matches_no_binding_and_is_refused_by_each_plugin(host: 
 )
 def test_bucket_and_region_cannot_change_the_url_of_the_store(options: dict[str, Any]) -> None:
     with pytest.raises(OptionErrors, match=r"names no bucket|name of a region"):
-        decode(JsonlSource.Options, options)
+        decode_options(JsonlSource.Options, options)
 
 
 @given(
@@ -219,7 +221,9 @@ def test_each_driver_reads_an_accepted_url_as_the_check_does(parts: list[str]) -
 )
 def test_a_header_cannot_address_a_bound_secret_to_another_site(name: str) -> None:
     def refuse(plugin: Any, **options: Any) -> str | None:
-        return refusal("S", ["*.example.org"], list_recipients(plugin, decode(plugin.Options, options)))
+        return check_recipients(
+            "S", ["*.example.org"], list_recipients(plugin, decode_options(plugin.Options, options))
+        )
 
     url, foreign = "https://a.example.org/", {name: "other.example.net"}
     assert refuse(HttpSource, url=url, headers={name: "b.example.org:443"}) is None
@@ -240,4 +244,4 @@ def test_a_header_cannot_smuggle_a_request(headers: dict[str, str]) -> None:
         (HttpSource.Options, {"url": url, "auth": {**AUTH, "headers": headers}}),
     ):
         with pytest.raises(OptionErrors, match="headers"):
-            decode(kind, options)
+            decode_options(kind, options)

@@ -31,14 +31,14 @@ from collect_node.plugin import (
     Since,
     SinkContext,
 )
-from collect_node.plugin.testing import Target, check_sink, plugin_context
+from collect_node.plugin.testing import SinkTarget, check_sink, make_context
 from plugins.mongodb import staging
 from plugins.mongodb.changes import MongoChanges
 from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
 from plugins.mongodb.values import as_position, from_position, records
 from plugins.net import NetworkRules
-from plugins.option_decoding import OptionErrors, decode
+from plugins.option_decoding import OptionErrors, decode_options
 from tests.plugins.sample_data import full
 from tests.servers import run_mongodb
 
@@ -53,7 +53,7 @@ UUID = uuid.UUID(int=5)
 
 
 def context(**options: Any) -> PluginContext:
-    return plugin_context(MongoSource.Options(**{"collection": "orders", **options}))
+    return make_context(MongoSource.Options(**{"collection": "orders", **options}))
 
 
 async def failure(given: PluginContext, request: CollectRequest | None = None) -> str:
@@ -87,7 +87,7 @@ async def run(source: MongoSource, request: CollectRequest) -> None:
 )
 def test_a_wrong_url(url: str, problem: str) -> None:
     with pytest.raises(OptionErrors) as caught:
-        decode(MongoSource.Options, {"url": url, "collection": "orders"})
+        decode_options(MongoSource.Options, {"url": url, "collection": "orders"})
     assert str(caught.value) == problem
 
 
@@ -202,7 +202,7 @@ class Collection:
     @contextlib.asynccontextmanager
     async def sink(self, **options: Any) -> AsyncIterator[MongoSink]:
         sink = MongoSink()
-        await sink.initialize(plugin_context(MongoSink.Options(**self.options, **options)))
+        await sink.initialize(make_context(MongoSink.Options(**self.options, **options)))
         try:
             yield sink
         finally:
@@ -278,7 +278,7 @@ async def test_types_that_json_does_not_have(collection: Collection) -> None:
 async def test_a_record_that_no_document_can_hold(row: dict[str, Any], reason: str) -> None:
     options = MongoSink.Options(url="mongodb://127.0.0.1:9/none", collection="none", types={"at": "date"})
     sink = MongoSink()
-    await sink.initialize(plugin_context(options))
+    await sink.initialize(make_context(options))
     sink._context = SinkContext(task="t", run=R1, shard="0", key=("id",), mode="upsert")
     with pytest.raises(RecordError) as caught:
         await sink.write(Batch(stream="", records=[{"id": 5}, row], start=None, end=1))
@@ -363,11 +363,11 @@ async def test_a_single_server_without_transactions(tmp_path: Path) -> None:
     with run_mongodb(tmp_path, standalone=True) as url:
         single = Collection(url, "rows")
 
-        def target(name: str) -> Target:
+        def target(name: str) -> SinkTarget:
             rows = single.client.sink[name]
             options = MongoSink.Options(**{**single.options, "collection": name})
             stored = functools.partial(rows_of, rows)
-            return Target(options=options, stored=stored, mode="upsert", key=("id",))
+            return SinkTarget(options=options, stored=stored, mode="upsert", key=("id",))
 
         await check_sink(MongoSink, target, seeds=3)
         single.client.close()
@@ -379,7 +379,7 @@ async def test_a_single_server_without_transactions(tmp_path: Path) -> None:
 async def changes(url: str, since: Since | None = None, **options: Any) -> list[Batch]:
     source = MongoChanges()
     await source.initialize(
-        plugin_context(MongoChanges.Options(url=url, collection="rows", idle_timeout=1e-9, **options))
+        make_context(MongoChanges.Options(url=url, collection="rows", idle_timeout=1e-9, **options))
     )
     context = CollectContext(request=full(mode="incremental", since=since), shard=ShardPlan(key="0"))
     try:

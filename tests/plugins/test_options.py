@@ -5,7 +5,7 @@ import pytest
 
 from collect_node.plugin import PluginOptions, Retryable
 from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret
-from plugins.option_decoding import OptionErrors, decode, resolve, schema, secrets
+from plugins.option_decoding import OptionErrors, build_schema, decode_options, list_secrets, resolve_options
 
 CANARY = "canary-8f2e"
 
@@ -36,18 +36,18 @@ GOOD = {
 
 
 def test_decode_keeps_names_and_resolve_puts_values() -> None:
-    assert decode(Sample, GOOD).token == "T"
-    assert secrets(Sample, GOOD) == ["A", "T"]
-    found = resolve(Sample, GOOD, {"T": "t!", "A": "a!"}.get)
+    assert decode_options(Sample, GOOD).token == "T"
+    assert list_secrets(Sample, GOOD) == ["A", "T"]
+    found = resolve_options(Sample, GOOD, {"T": "t!", "A": "a!"}.get)
     assert (found.token, found.headers) == ("t!", {"Accept": "json", "Authorization": "a!"})
     assert found.pages == [Page(size=5)]
     with pytest.raises(Retryable, match="'A'"):
-        resolve(Sample, GOOD, {"T": "t!"}.get)
+        resolve_options(Sample, GOOD, {"T": "t!"}.get)
 
 
 def test_every_error_has_its_place_and_its_remedy() -> None:
     with pytest.raises(OptionErrors) as caught:
-        decode(
+        decode_options(
             Sample,
             {
                 "pth": "a",
@@ -80,7 +80,7 @@ def test_every_error_has_its_place_and_its_remedy() -> None:
 
 def test_a_plugin_may_refuse_a_value_itself() -> None:
     with pytest.raises(OptionErrors) as caught:
-        decode(Sample, {"path": "a", "limit": 13})
+        decode_options(Sample, {"path": "a", "limit": 13})
     (problem,) = caught.value.problems
     assert (problem.pointer, problem.value, problem.remedy) == ("/limit", 13, "take 14")
 
@@ -88,12 +88,12 @@ def test_a_plugin_may_refuse_a_value_itself() -> None:
 @pytest.mark.parametrize("value", [{"secret": 3}, {"secret": ""}, {"secret": "A", "x": 1}, ["a"], "plain"])
 def test_a_secret_is_a_name_and_nothing_else(value: object) -> None:
     with pytest.raises(OptionErrors) as caught:
-        decode(Sample, {"path": "a", "token": value})
+        decode_options(Sample, {"path": "a", "token": value})
     assert [problem.pointer for problem in caught.value.problems] == ["/token"]
 
 
 def test_schema_shows_secrets_as_a_task_gives_them() -> None:
-    found = schema(Sample)
+    found = build_schema(Sample)
     assert found["additionalProperties"] is False
     assert found["properties"]["token"]["anyOf"][0]["required"] == ["secret"]
     assert {"type": "string"} in found["properties"]["headers"]["additionalProperties"]["anyOf"]

@@ -8,7 +8,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from collect_node.plugin import ordering
-from collect_node.plugin.ordering import High, after, canonical, highest, parse, predicate, steps
+from collect_node.plugin.ordering import (
+    MaxValue,
+    build_cursor_filter,
+    build_range_filter,
+    pick_higher,
+    split_range,
+    to_canonical,
+    to_sort_key,
+)
 
 INSTANTS = st.datetimes(
     min_value=dt.datetime(1900, 1, 2),  # noqa: DTZ001 -- hypothesis adds the zone
@@ -20,20 +28,20 @@ VALUES = NUMBERS | st.text(max_size=5) | INSTANTS.map(lambda at: at.isoformat())
 
 
 def test_text_compares_as_what_it_means() -> None:
-    assert predicate(5, 10)("9")
-    assert not predicate(5, 10)("10")
-    assert predicate("5", "10")("9")
-    assert predicate("2012-12-31", "2013-01-01")("2013-01-01T00:30:00+02:00")
-    assert predicate("2013-01-01T00:00:00Z", "2013-01-01T00:00:01Z")("2013-01-01")
-    assert predicate("abb", "abd")("abc")
-    assert predicate(9.5, "10")(Decimal("9.50"))
-    assert High().over([Decimal("9.5"), 7]).best == Decimal("9.5")
+    assert build_range_filter(5, 10)("9")
+    assert not build_range_filter(5, 10)("10")
+    assert build_range_filter("5", "10")("9")
+    assert build_range_filter("2012-12-31", "2013-01-01")("2013-01-01T00:30:00+02:00")
+    assert build_range_filter("2013-01-01T00:00:00Z", "2013-01-01T00:00:01Z")("2013-01-01")
+    assert build_range_filter("abb", "abd")("abc")
+    assert build_range_filter(9.5, "10")(Decimal("9.50"))
+    assert MaxValue().include_values([Decimal("9.5"), 7]).best == Decimal("9.5")
 
 
 @pytest.mark.parametrize("value", ["NA", "", None, True, [1], {"a": 1}, float("nan"), "2013-02-30"])
 def test_what_does_not_parse_is_outside_every_range(value: object) -> None:
-    assert not predicate(-(10**9), 10**9)(value)
-    assert not predicate("1900-01-01", "2100-01-01")(value)
+    assert not build_range_filter(-(10**9), 10**9)(value)
+    assert not build_range_filter("1900-01-01", "2100-01-01")(value)
 
 
 @pytest.mark.parametrize(
@@ -54,7 +62,7 @@ def test_what_does_not_parse_is_outside_every_range(value: object) -> None:
     ],
 )
 def test_what_looks_like_an_instant_or_a_number_may_be_text(value: str) -> None:
-    assert parse(value) == (ordering.STRING, value)
+    assert to_sort_key(value) == (ordering.STRING, value)
 
 
 @pytest.mark.parametrize(
@@ -72,12 +80,12 @@ def test_what_looks_like_an_instant_or_a_number_may_be_text(value: str) -> None:
     ],
 )
 def test_values_as_programs_write_them(value: str, same: object) -> None:
-    assert parse(value) == parse(same)
+    assert to_sort_key(value) == to_sort_key(same)
 
 
 @given(INSTANTS, INSTANTS)
 def test_instants_compare_as_instants_in_any_offset(one: dt.datetime, other: dt.datetime) -> None:
-    first, second = parse(one.isoformat()), parse(other.isoformat())
+    first, second = to_sort_key(one.isoformat()), to_sort_key(other.isoformat())
     if one.utcoffset().seconds % 60 or other.utcoffset().seconds % 60:  # type: ignore[union-attr]
         return  # RFC 3339 has no seconds in an offset
     assert first is not None
@@ -87,38 +95,41 @@ def test_instants_compare_as_instants_in_any_offset(one: dt.datetime, other: dt.
 
 @given(VALUES)
 def test_canonical_is_the_same_value_and_stays(value: object) -> None:
-    assert parse(canonical(value)) == parse(value)
-    assert canonical(canonical(value)) == canonical(value)
+    assert to_sort_key(to_canonical(value)) == to_sort_key(value)
+    assert to_canonical(to_canonical(value)) == to_canonical(value)
 
 
 @given(st.lists(VALUES, max_size=8))
 def test_highest_does_not_depend_on_the_order(values: list[object]) -> None:
     found: object = None
     for value in values:
-        found = highest(found, value)
-    assert parse(found) == parse(High().over(reversed(values)).best)
-    assert all(parse(value) is None or parse(value) <= parse(found) for value in values)  # type: ignore[operator]
+        found = pick_higher(found, value)
+    assert to_sort_key(found) == to_sort_key(MaxValue().include_values(reversed(values)).best)
+    assert all(to_sort_key(value) is None or to_sort_key(value) <= to_sort_key(found) for value in values)  # type: ignore[operator]
 
 
 def test_a_missing_value_never_stops_a_cursor() -> None:
-    assert highest("NA", "9") == "9"
-    assert highest("10", "NA") == "10"
-    assert High().over(["9", "NA", "10", "", None]).value(text=False) == "10"
-    assert highest(None, "") is None
+    assert pick_higher("NA", "9") == "9"
+    assert pick_higher("10", "NA") == "10"
+    assert MaxValue().include_values(["9", "NA", "10", "", None]).to_cursor(text=False) == "10"
+    assert pick_higher(None, "") is None
 
 
 def test_after() -> None:
-    assert [value for value in ("8", "9", "10", "NA") if after("9")(value)] == ["10"]
-    assert [value for value in ("8", "9", "10", "NA") if after(9, inclusive=True)(value)] == ["9", "10"]
-    assert all(map(after(None), ("", None, "NA", 1)))
+    assert [value for value in ("8", "9", "10", "NA") if build_cursor_filter("9")(value)] == ["10"]
+    assert [value for value in ("8", "9", "10", "NA") if build_cursor_filter(9, inclusive=True)(value)] == [
+        "9",
+        "10",
+    ]
+    assert all(map(build_cursor_filter(None), ("", None, "NA", 1)))
 
 
 @given(st.lists(VALUES), NUMBERS, NUMBERS)
 def test_the_memo_changes_nothing(values: list[object], one: float, other: float) -> None:
     low, high = min(one, other), max(one, other)
-    test = predicate(low, high)
+    test = build_range_filter(low, high)
     for value in values + values:
-        key = parse(value)
+        key = to_sort_key(value)
         assert test(value) == (key is not None and key[0] == ordering.NUMBER and low <= key[1] < high)
 
 
@@ -146,11 +157,11 @@ def test_the_memo_changes_nothing(values: list[object], one: float, other: float
     ],
 )
 def test_steps(from_: object, to: object, step: str, count: int, first: object) -> None:
-    slices = steps(from_, to, step)
+    slices = split_range(from_, to, step)
     assert len(slices) == count
     if slices:
         assert slices[0] == first
-        assert (slices[0][0], slices[-1][1]) == (canonical(from_), canonical(to))
+        assert (slices[0][0], slices[-1][1]) == (to_canonical(from_), to_canonical(to))
         assert all(low[1] == high[0] for low, high in itertools.pairwise(slices))
 
 
@@ -159,12 +170,12 @@ def test_each_value_is_in_exactly_one_slice(start: dt.datetime, seconds: int, st
     low = start.astimezone(dt.UTC)
     high = low + dt.timedelta(seconds=seconds)
     try:
-        slices = steps(low.isoformat(), high.isoformat(), step)
+        slices = split_range(low.isoformat(), high.isoformat(), step)
     except ValueError as error:
         assert "more than" in str(error)  # noqa: PT017 -- the only reason there is
         return
     middle = (low + dt.timedelta(seconds=seconds // 2)).isoformat()
-    assert sum(predicate(*piece)(middle) for piece in slices) == 1
+    assert sum(build_range_filter(*piece)(middle) for piece in slices) == 1
 
 
 @pytest.mark.parametrize(
@@ -183,21 +194,21 @@ def test_each_value_is_in_exactly_one_slice(start: dt.datetime, seconds: int, st
 )
 def test_what_is_wrong_is_said(from_: object, to: object, step: str, part: str) -> None:
     with pytest.raises(ValueError, match=part):
-        steps(from_, to, step)
+        split_range(from_, to, step)
 
 
 @pytest.mark.parametrize("value", [10**30, -(2**63) - 1, 2**64, "9" * 30])
 def test_a_number_beyond_64_bits_is_spelt_as_text_that_is_the_same_number(value: object) -> None:
-    spelt = ordering.canonical(value)
+    spelt = ordering.to_canonical(value)
     assert isinstance(spelt, str)
-    assert ordering.canonical(spelt) == spelt
-    assert ordering.parse(spelt) == ordering.parse(value)
+    assert ordering.to_canonical(spelt) == spelt
+    assert ordering.to_sort_key(spelt) == ordering.to_sort_key(value)
 
 
 @pytest.mark.parametrize("text", ["9" * 5000, "1e999", "-1e999"])
 def test_digits_that_are_no_number_python_holds_are_text(text: str) -> None:
-    assert ordering.canonical(text) == text
-    assert ordering.parse(text) != ordering.parse(0)
+    assert ordering.to_canonical(text) == text
+    assert ordering.to_sort_key(text) != ordering.to_sort_key(0)
 
 
 @given(st.lists(st.integers(-2000, 2000), min_size=2, max_size=8), st.sampled_from([str, Decimal]))
@@ -205,7 +216,7 @@ def test_numbers_compare_by_all_digits(offsets: list[int], form: type[Any]) -> N
     """Decimal is the oracle. Around 1700000000.1, floats are 238 billionths apart."""
     numbers = [Decimal("1700000000.1") + Decimal(offset).scaleb(-9) for offset in offsets]
     first, second = numbers[:2]
-    assert Decimal(High().over(map(form, numbers)).best) == max(numbers)
-    assert ordering.after(ordering.canonical(form(first)))(form(second)) == (second > first)
-    assert (ordering.parse(form(first)) == ordering.parse(str(second))) == (first == second)
-    assert ordering.parse(ordering.minus(form(first), 0)) == ordering.parse(first)
+    assert Decimal(MaxValue().include_values(map(form, numbers)).best) == max(numbers)
+    assert ordering.build_cursor_filter(ordering.to_canonical(form(first)))(form(second)) == (second > first)
+    assert (ordering.to_sort_key(form(first)) == ordering.to_sort_key(str(second))) == (first == second)
+    assert ordering.to_sort_key(ordering.move_back(form(first), 0)) == ordering.to_sort_key(first)

@@ -16,7 +16,7 @@ from collect_node.plugin import (
     ShardPlan,
     SinkContext,
 )
-from collect_node.plugin.testing import plugin_context
+from collect_node.plugin.testing import make_context
 from plugins.net import NetworkRules
 from plugins.rabbitmq.sink import RabbitSink
 from plugins.rabbitmq.source import RabbitSource
@@ -29,7 +29,7 @@ CONTEXT = CollectContext(request=full(mode="incremental"), shard=ShardPlan(key="
 async def taken(queue: Queue, **options: Any) -> list[Batch]:
     source = RabbitSource()
     given = {"url": queue.url, "queue": queue.name, "idle_timeout": 0.3, **options}
-    await source.initialize(plugin_context(RabbitSource.Options(**given)))
+    await source.initialize(make_context(RabbitSource.Options(**given)))
     try:
         return [batch async for batch in source.collect(CONTEXT)]
     finally:
@@ -39,7 +39,7 @@ async def taken(queue: Queue, **options: Any) -> list[Batch]:
 async def failure(url: str, **options: Any) -> str:
     """The error that a check of the source ends with, as `code: text`."""
     source = RabbitSource()
-    context = plugin_context(RabbitSource.Options(**{"url": url, "queue": "none", **options}))
+    context = make_context(RabbitSource.Options(**{"url": url, "queue": "none", **options}))
     await source.initialize(context)
     with pytest.raises(CollectError) as caught:
         await source.check_connection()
@@ -56,7 +56,7 @@ async def test_a_missing_virtual_host(rabbitmq: str) -> None:
 
 async def test_the_network_rules_count(rabbitmq: str) -> None:
     source = RabbitSource()
-    context = plugin_context(RabbitSource.Options(url=rabbitmq, queue="none"))
+    context = make_context(RabbitSource.Options(url=rabbitmq, queue="none"))
     await source.initialize(msgspec.structs.replace(context, network=NetworkRules()))
     with pytest.raises(Permanent, match="which is loopback"):
         await source.check_connection()
@@ -88,7 +88,7 @@ async def test_a_deleted_queue_ends_the_run_with_an_error(rabbitmq: str) -> None
     await queue.put([{"id": 1}])
     source = RabbitSource()
     await source.initialize(
-        plugin_context(RabbitSource.Options(url=rabbitmq, queue=queue.name, idle_timeout="never"))
+        make_context(RabbitSource.Options(url=rabbitmq, queue=queue.name, idle_timeout="never"))
     )
     batches = source.collect(CONTEXT)
     await anext(batches)
@@ -104,7 +104,7 @@ async def test_a_deleted_queue_ends_the_run_with_an_error(rabbitmq: str) -> None
 async def test_a_routing_key_from_the_record(rabbitmq: str) -> None:
     queue = Queue(rabbitmq)
     sink = RabbitSink()
-    await sink.initialize(plugin_context(RabbitSink.Options(url=rabbitmq, routing_key="queue-{n}")))
+    await sink.initialize(make_context(RabbitSink.Options(url=rabbitmq, routing_key="queue-{n}")))
     assert (await sink.open(SinkContext(task="t", run="r", shard="0", resume="here"))).position == "here"
     good, bad = {"n": queue.name.removeprefix("queue-")}, {"n": None}
     with pytest.raises(RecordError, match="the field 'n' of the routing key is missing or null"):

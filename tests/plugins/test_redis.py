@@ -21,9 +21,9 @@ from collect_node.plugin import (
     Since,
     SinkContext,
 )
-from collect_node.plugin.testing import plugin_context
+from collect_node.plugin.testing import make_context
 from plugins.net import NetworkRules
-from plugins.option_decoding import OptionErrors, decode
+from plugins.option_decoding import OptionErrors, decode_options
 from plugins.redis.connection import RedisBaseSource
 from plugins.redis.keys import RedisSource
 from plugins.redis.lists import RedisList
@@ -47,7 +47,7 @@ async def collected(
     source: Any = kind()
     idle = {} if kind is RedisSource else {"idle_timeout": 0.1}
     given = source.Options(**{"url": f"{url}/5", **idle, **options})
-    await source.initialize(plugin_context(given))
+    await source.initialize(make_context(given))
     context = CollectContext(request=full(since=since), shard=ShardPlan(key="0"))
     try:
         return [batch async for batch in source.collect(context)]
@@ -58,7 +58,7 @@ async def collected(
 async def failure(url: str, **options: Any) -> str:
     """The error that a check of a stream ends with, as `code: text`."""
     source = RedisStream()
-    await source.initialize(plugin_context(RedisStream.Options(**{"url": url, "key": "orders", **options})))
+    await source.initialize(make_context(RedisStream.Options(**{"url": url, "key": "orders", **options})))
     with pytest.raises(CollectError) as caught:
         await source.check_connection()
     await source.shutdown()
@@ -83,7 +83,7 @@ async def test_a_refused_login(tmp_path: Path) -> None:
 
 async def test_the_network_rules_count(redis: str) -> None:
     source = RedisStream()
-    context = plugin_context(RedisStream.Options(url=redis, key="orders"))
+    context = make_context(RedisStream.Options(url=redis, key="orders"))
     await source.initialize(msgspec.structs.replace(context, network=NetworkRules()))
     with pytest.raises(Permanent, match="which is loopback"):
         await source.check_connection()
@@ -131,7 +131,7 @@ async def test_entries_that_were_removed_unread_are_counted(redis: str, client: 
 async def test_what_a_dead_reader_took_comes_again(redis: str, client: Any) -> None:
     client.rpush("orders", *(f'{{"id": {number}}}' for number in range(5)))
     source = RedisList()
-    await source.initialize(plugin_context(RedisList.Options(url=f"{redis}/5", key="orders")))
+    await source.initialize(make_context(RedisList.Options(url=f"{redis}/5", key="orders")))
     context = CollectContext(request=full(), shard=ShardPlan(key="0"), batch_records=3)
     batches = source.collect(context)
     await source.acknowledge((await anext(batches)).end)
@@ -153,7 +153,7 @@ async def test_a_record_that_redis_cannot_hold(
     options: dict[str, Any], record: dict[str, Any], reason: str
 ) -> None:
     sink = RedisSink()
-    await sink.initialize(plugin_context(RedisSink.Options(url="redis://127.0.0.1:9", **options)))
+    await sink.initialize(make_context(RedisSink.Options(url="redis://127.0.0.1:9", **options)))
     with pytest.raises(RecordError, match=reason):
         await sink.write(Batch(stream="", records=[{"id": 1}, record], start=None, end=1))
 
@@ -161,7 +161,7 @@ async def test_a_record_that_redis_cannot_hold(
 async def test_a_hash_is_replaced_and_null_is_no_field(redis: str, client: Any) -> None:
     client.hset("order:1", mapping={"old": 1})
     sink = RedisSink()
-    await sink.initialize(plugin_context(RedisSink.Options(url=f"{redis}/5", hash="order:{id}")))
+    await sink.initialize(make_context(RedisSink.Options(url=f"{redis}/5", hash="order:{id}")))
     await sink.open(SinkContext(task="t", run="r", shard="0"))
     await sink.write(Batch("", [{"id": 1, "a": [1, "ü"], "b": True, "c": None}], None, 1))
     await sink.commit(None, Checkpoint(1))
@@ -172,13 +172,13 @@ async def test_a_hash_is_replaced_and_null_is_no_field(redis: str, client: Any) 
 @pytest.mark.parametrize("options", [{}, {"list": "a", "stream": "b"}])
 def test_a_sink_has_one_target(options: dict[str, str]) -> None:
     with pytest.raises(OptionErrors, match="needs exactly one of hash, list and stream"):
-        decode(RedisSink.Options, {"url": "redis://host", **options})
+        decode_options(RedisSink.Options, {"url": "redis://host", **options})
 
 
 async def test_a_commit_is_due_before_the_memory_is_full() -> None:
     """The records of a packed source may take a hundred times as much memory as bytes there."""
     sink = RedisSink()
-    await sink.initialize(plugin_context(RedisSink.Options(url="redis://127.0.0.1:9", list="orders")))
+    await sink.initialize(make_context(RedisSink.Options(url="redis://127.0.0.1:9", list="orders")))
     batches = 0
     while not sink.needs_commit:
         await sink.write(Batch(stream="", records=[{"id": 1}] * 500, start=None, end=1, bytes=500))

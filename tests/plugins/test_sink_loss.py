@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Batch, Checkpoint, Permanent, Retryable, RunSummary, Sink, SinkContext
-from collect_node.plugin.testing import FolderRoots, made_up, multiset, plugin_context
+from collect_node.plugin.testing import FolderRoots, count_records, make_context, make_records
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.store import FolderStore
 from plugins.sql.sink import SqlSink
 from tests.plugins.sample_data import jsonl_stored, table_stored
 
 RUN = "2026-01-01T00:00:00Z"
-ROWS = made_up(30)
+ROWS = make_records(30)
 Make = Callable[[], Any]
 
 
@@ -34,7 +34,7 @@ def sqlite() -> tuple[Any, Any]:
 
 async def made(base: Path, kind: Make) -> Any:
     sink, options = kind()
-    await sink.initialize(plugin_context(options, roots=FolderRoots(base)))
+    await sink.initialize(make_context(options, roots=FolderRoots(base)))
     return sink
 
 
@@ -77,7 +77,7 @@ async def test_what_vanished_is_not_published_as_if_it_were_whole(
     await committed(tmp_path, kind, "a", ROWS[:10], mode)
     await publish(tmp_path, kind, "a", "b")
     found = jsonl_stored(tmp_path / "out") if kind is jsonl else table_stored(tmp_path / "out/x.db", "rows")
-    assert multiset(found) == multiset(ROWS)
+    assert count_records(found) == count_records(ROWS)
 
 
 async def test_a_part_that_vanished_is_not_published(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from collect_node.plugin import Permanent, tree
 from collect_node.plugin.testing import FolderRoots
-from collect_node.plugin.tree import Outside, Tree
+from collect_node.plugin.tree import OutsideRoot, Tree
 from plugins.files.stores.store import FolderStore
 from plugins.sql.sqlite import Sqlite
 
@@ -50,18 +50,22 @@ def root(tmp_path: Path) -> Path:
     ],
 )
 def test_each_file_is_found_once(root: Path, pattern: str, found: list[str]) -> None:
-    assert Tree(root).find(pattern) == found
+    assert Tree(root).find_files(pattern) == found
 
 
 def test_letters_with_accents_are_one_letter_or_two(root: Path) -> None:
     (root / "Zu\u0308rich.csv").write_text("from a Mac")
-    assert Tree(root).find("Z\u00fcrich.csv") == Tree(root).find("Z\u00fc*.csv") == ["Zu\u0308rich.csv"]
+    assert (
+        Tree(root).find_files("Z\u00fcrich.csv")
+        == Tree(root).find_files("Z\u00fc*.csv")
+        == ["Zu\u0308rich.csv"]
+    )
 
 
 def test_looking_for_files_ends(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tree, "PATIENCE", -1.0)
+    monkeypatch.setattr(tree, "SEARCH_TIMEOUT", -1.0)
     with pytest.raises(TimeoutError):
-        Tree(root).find("**/x.csv")
+        Tree(root).find_files("**/x.csv")
 
 
 def test_links_may_lead_anywhere_in_the_root(root: Path) -> None:
@@ -82,7 +86,7 @@ def test_no_link_leads_out(root: Path, path: str) -> None:
     (root / "out").symlink_to("../secret")
     (root / "far").symlink_to(root.parent / "secret")
     (root / "up").symlink_to("..")
-    with pytest.raises(Outside):
+    with pytest.raises(OutsideRoot):
         Tree(root).open(path)
 
 

@@ -345,7 +345,7 @@ def _cursor_in(states: tuple[str, ...]) -> Change:
         def fact(self: LiveRun, state: str, **fields: Any) -> Any:
             if state in states and self.effective.spec.incremental is not None:
                 for shard in self.shards.values():
-                    fields["cursor"] = ordering.highest(fields.get("cursor"), shard.high)
+                    fields["cursor"] = ordering.pick_higher(fields.get("cursor"), shard.high)
             return real(self, state, **fields)
 
         return fact

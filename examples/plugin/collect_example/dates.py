@@ -47,13 +47,13 @@ class DatesSource(Source[DatesOptions]):
                 f"there is no field {request.range.field!r}; a range is one of date", code="field"
             )
         gaps = request.ranges or [(request.range.from_, request.range.to)]
-        slices = [piece for gap in gaps for piece in ordering.steps(*gap, request.range.step)]
+        slices = [piece for gap in gaps for piece in ordering.split_range(*gap, request.range.step)]
         return [ShardPlan(key=f"{index:04d}", covers=covers) for index, covers in enumerate(slices)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """From the day after `resume`, or after the shard's start, to the shard's end."""
         shard, position = context.shard, context.resume
-        wanted = ordering.predicate(*shard.covers) if shard.covers else lambda _: True
+        wanted = ordering.build_range_filter(*shard.covers) if shard.covers else lambda _: True
         after = position or shard.start
         day = max(self.options.first, dt.date.fromisoformat(after) + DAY) if after else self.options.first
         last = min(self.options.last, dt.date.fromisoformat(shard.end)) if shard.end else self.options.last

@@ -7,21 +7,21 @@ from collect_example.dates import DatesOptions, DatesSource
 from collect_example.pick import PickOptions, PickTransform
 
 from collect_node.plugin import CollectRequest, Range
-from collect_node.plugin.testing import check_collector, check_transform
+from collect_node.plugin.testing import check_source, check_transform
 
 OPTIONS = DatesOptions(first=dt.date(2023, 11, 20), last=dt.date(2024, 3, 10))
 DAYS = [OPTIONS.first + dt.timedelta(days=number) for number in range(112)]
 
 
 def test_full() -> None:
-    found = asyncio.run(check_collector(DatesSource, OPTIONS))
+    found = asyncio.run(check_source(DatesSource, OPTIONS))
     assert [record["date"] for record in found] == [day.isoformat() for day in DAYS]
 
 
 def test_range() -> None:
     wanted = Range(field="date", from_="2023-12-15", to="2024-02-15", step="month")
     request = CollectRequest(task="t", run="r", mode="range", range=wanted)
-    found = asyncio.run(check_collector(DatesSource, OPTIONS, request=request))
+    found = asyncio.run(check_source(DatesSource, OPTIONS, request=request))
     assert [record["date"] for record in found] == [day.isoformat() for day in DAYS[25:87]]
 
 

@@ -115,8 +115,8 @@ def _collected(work: LiveTask, old: TaskFacts) -> Iterator[Collected]:
     """One entry per revision, because a cursor that the user sets invalidates the earlier revisions."""
     generation = work.effective.generation
     found = merge.collected(old, generation)
-    usable = (part for _, part in merge.covered(old, generation) if all(map(ordering.parse, part)))
-    parts = coverage.joined(usable, ordering.parse)
+    usable = (part for _, part in merge.covered(old, generation) if all(map(ordering.to_sort_key, part)))
+    parts = coverage.joined(usable, ordering.to_sort_key)
     for revision in sorted({one.revision for one in found}):
         same = [one for one in found if one.revision == revision]
         yield Collected(

@@ -6,7 +6,7 @@ from collections import Counter
 
 import msgspec
 
-from collect_node.plugin.ordering import cursor_after, later
+from collect_node.plugin.ordering import advance_cursor, merge_reported
 from collect_node.schema.spec import Retry
 from gossip.identity import NodeId
 from node.core.forecast import streams
@@ -159,7 +159,7 @@ class Results:
         drops = model.joined(base.drops, counts.drops)
         fields = model.united(before.fields, run.fresh(counts.fields))
         shard.totals = Totals(read, written, skipped, dead, base.bytes + counts.bytes, drops, fields)
-        shard.high = later(shard.high, report.high)
+        shard.high = merge_reported(shard.high, report.high)
         shard.at_ms = self.table.wall_ms
         self.counters.add_progress(work.tenant, before, shard.totals)
 
@@ -311,7 +311,7 @@ class Results:
         good = state in ("succeeded", "partial")
         if good and run.effective.spec.incremental is not None:
             before = cursor_of(work, run.generation)  # not `since`: no record may have the first run's value
-            cursor = cursor_after(before, (shard.high for shard in run.shards.values()))
+            cursor = advance_cursor(before, (shard.high for shard in run.shards.values()))
         elif good and run.continues:
             cursor = next((shard.position for shard in run.shards.values()), None)
         self._record_ends(work, run)

@@ -125,7 +125,7 @@ def _overtaken(work: LiveTask, run: LiveRun) -> bool:
     if failed.generation != run.generation or not later or run.effective.spec.mode != "range":
         return failed.generation != run.generation or bool(later)
     covered = [part for of, part in merge.covered(work.facts, run.generation) if of in later]
-    return gaps(failed.ranges, covered, ordering.parse) != gaps(failed.ranges, [], ordering.parse)
+    return gaps(failed.ranges, covered, ordering.to_sort_key) != gaps(failed.ranges, [], ordering.to_sort_key)
 
 
 def _retry_of(table: SchedulerState, work: LiveTask, run: LiveRun, origin: str) -> None:

@@ -181,7 +181,7 @@ class LiveTask:
         """The highest of these cursors; without a field, the last one."""
         found = [cursor for cursor in cursors if cursor is not None]
         if found and self.effective.spec.incremental is not None:
-            return functools.reduce(ordering.highest, found)
+            return functools.reduce(ordering.pick_higher, found)
         return found[-1] if found else None
 
     def finished(self, run: str) -> bool:

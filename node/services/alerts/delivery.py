@@ -73,7 +73,7 @@ class Courier:
         secrets = {name: self._secrets.with_hosts(name) for name in receiver.secrets}
         url = receiver.url if isinstance(receiver.url, str) else secrets[receiver.url["secret"]][0]
         for name, (_, allowed) in secrets.items():
-            if allowed is not None and (refusal := option_decoding.refusal(name, allowed, [url])):
+            if allowed is not None and (refusal := option_decoding.check_recipients(name, allowed, [url])):
                 raise Undelivered(refusal)
         return url, secrets[receiver.password["secret"]][0] if isinstance(receiver.password, dict) else ""
 

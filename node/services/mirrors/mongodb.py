@@ -8,7 +8,7 @@ import msgspec
 from pymongo import ReplaceOne
 from pymongo.errors import BulkWriteError
 
-from collect_node.plugin.exact_json import text_of
+from collect_node.plugin.exact_json import to_text
 from node.config.stores import StoreConfig
 from node.services.mirrors.rows import COLUMNS, LETTERS, RUNS, TASKS, Row, Values
 from plugins.mongodb.connection import Mongo, MongoOptions, explained
@@ -90,4 +90,4 @@ def _storable(value: Any, depth: int = 0) -> Any:
             return value
         case float() | None:
             return value
-    return text_of(value)
+    return to_text(value)

@@ -11,7 +11,7 @@ import msgspec
 from structlog import get_logger
 
 from collect_node.plugin import Erasure, Source
-from collect_node.plugin.exact_json import text_of
+from collect_node.plugin.exact_json import to_text
 from collect_node.schema.tasks import DeletionReport
 from gossip.identity import NodeId
 from gossip.member import State
@@ -278,8 +278,8 @@ def _holds(letter: Letter, erasure: Erasure, *, renames: bool) -> bool:
     `renames`: the field may have a different name in the sink than in the dead letter.
     """
     if isinstance(letter.record, dict) and erasure.field in letter.record:
-        return erasure.matches(letter.record[erasure.field])
-    text = text_of(letter.record)
+        return erasure.matches_value(letter.record[erasure.field])
+    text = to_text(letter.record)
     whole = isinstance(letter.record, dict) and "truncated" not in letter.record
     if whole and not renames and erasure.field.rpartition(".")[2] not in text:
         return False

@@ -60,12 +60,12 @@ def _require_idle(reader: TaskReader) -> None:
 
 def _like(before: Any, cursor: Any) -> Any:
     """The cursor in its stored form. It must be comparable with the one before."""
-    if ordering.of_texts(before) and isinstance(cursor, str | int) and not ordering.is_text(cursor):
+    if ordering.is_text_cursor(before) and isinstance(cursor, str | int) and not ordering.is_text(cursor):
         return {"text": str(cursor)}
-    old, new = ordering.parse(before), ordering.parse(cursor)
+    old, new = ordering.to_sort_key(before), ordering.to_sort_key(cursor)
     if new is None or (old is not None and old[0] != new[0]):
-        example = "" if old is None else f", such as {ordering.plain(before)!r}"
+        example = "" if old is None else f", such as {ordering.unwrap_cursor(before)!r}"
         raise refuse(
             409, "cursor", f"the cursor {cursor!r:.100} is not a value of the incremental field{example}"
         )
-    return ordering.spell(new) if new[0] == ordering.NUMBER else cursor
+    return ordering.from_sort_key(new) if new[0] == ordering.NUMBER else cursor

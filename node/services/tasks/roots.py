@@ -10,7 +10,7 @@ from node.runtime.health import NodeHealth
 from node.spec import credentials
 from node.spec.check import Checked
 from node.spec.plugins import HOST_KEYS, KINDS
-from plugins.option_decoding import decode
+from plugins.option_decoding import decode_options
 from plugins.registry import Registry
 
 
@@ -67,5 +67,5 @@ def paths_of(registry: Registry, spec: TaskSpec) -> list[str]:
             plugin = registry.find(KINDS[role], str(section["plugin"]))
             if plugin is not None and plugin.list_paths is not Plugin.list_paths:
                 options = {k: v for k, v in section.items() if k not in HOST_KEYS[role]}
-                found.extend(plugin.list_paths(decode(plugin.Options, options)))
+                found.extend(plugin.list_paths(decode_options(plugin.Options, options)))
     return found

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Permanent
-from collect_node.plugin.tree import Outside
+from collect_node.plugin.tree import OutsideRoot
 from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.identity import NodeId
 from node.clock import wall_ms
@@ -46,7 +46,7 @@ class FolderCheck:
         try:
             store = FolderStore(self._roots, path)
             found = await asyncio.to_thread(check, store, task, deep=deep, repair=repair)
-        except (Permanent, Outside) as error:
+        except (Permanent, OutsideRoot) as error:
             found = {
                 "runs": {},
                 "parts": 0,
@@ -82,7 +82,7 @@ def _manifest(store: Store, task: str) -> tuple[dict[str, Any], list[Problem]]:
         if content is None:
             return {}, [("manifest", MANIFEST, "is missing")]
         found = msgspec.json.decode(content, type=dict[str, Any])
-    except Outside:  # nobody can tell what is there
+    except OutsideRoot:  # nobody can tell what is there
         raise
     except (OSError, msgspec.DecodeError) as error:
         return {}, [("manifest", MANIFEST, f"cannot be read: {error}")]

@@ -191,7 +191,7 @@ class CsvSink(FileSink):
             if rest is not None:
                 rest.add(self._lines([columns]), 0)
             while some := list(itertools.islice(rows, 2000)):
-                kept = [row for row in some if not erasure.matches(row[at])]
+                kept = [row for row in some if not erasure.matches_value(row[at])]
                 found += len(some) - len(kept)
                 if rest is not None:
                     rest.add(self._lines(kept), len(kept))

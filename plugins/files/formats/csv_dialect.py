@@ -11,7 +11,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, Literal
 
 from collect_node.plugin import Permanent
-from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, formerly, report_ignored
+from collect_node.plugin.options import (
+    InvalidOption,
+    OptionProblem,
+    PluginUsage,
+    about,
+    formerly,
+    report_ignored,
+)
 from plugins.files.reading.casts import DOMAINS, Type
 from plugins.files.reading.source import FileOptions
 from plugins.files.stores.charset import is_text
@@ -90,7 +97,7 @@ class CsvOptions(FileOptions, kw_only=True):
                 "encoding", "is not known", allowed='the name of an encoding, such as "cp1252" or "utf-16"'
             )
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
         if not self.quoted_null and not self.null:
             yield report_ignored("quoted_null", "without null", 'name the texts that mean null: null = [""]')

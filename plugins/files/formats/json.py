@@ -15,9 +15,9 @@ from typing import IO, Annotated, Any
 import msgspec
 
 from collect_node.plugin import Permanent, Rejected
-from collect_node.plugin.exact_json import are_many, exact
+from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
-from collect_node.plugin.ordering import values_of
+from collect_node.plugin.ordering import get_column
 from plugins.files.formats import content
 from plugins.files.reading.lines import BOM, LONGEST, read_some
 from plugins.files.reading.shards import Segment
@@ -27,10 +27,10 @@ from plugins.files.stores.charset import UTF8, recoded
 _SPACE = re.compile(r"[ \t\r\n]*")
 _COMMA = re.compile(r"[ \t\r\n]*,[ \t\r\n]*")
 _decode = json.JSONDecoder().raw_decode
-_decode_exactly = json.JSONDecoder(parse_float=exact).raw_decode
+_decode_exactly = json.JSONDecoder(parse_float=parse_exact_number).raw_decode
 _decode_as_text = json.JSONDecoder(parse_float=str, parse_int=str).raw_decode
 _decoder = msgspec.json.Decoder()
-_decoder_exactly = msgspec.json.Decoder(float_hook=exact)
+_decoder_exactly = msgspec.json.Decoder(float_hook=parse_exact_number)
 BLOCK = 1 << 18
 """The minimum size of a read, in bytes."""
 
@@ -148,7 +148,7 @@ class Document:
             raise Permanent(f"{self._name}: {error}; set the option encoding", code="encoding") from None
         self._behind += self._at
         self._text, self._at = self._text[self._at :] + more, 0
-        self._decode = _decode_exactly if are_many(self._text.encode("utf-8", "replace")) else _decode
+        self._decode = _decode_exactly if has_long_numbers(self._text.encode("utf-8", "replace")) else _decode
         return bool(more) or not self._ended
 
     def _damaged(self, reason: str, at: int | None = None) -> Permanent:
@@ -254,7 +254,7 @@ class JsonReader(Reader):
         """The first values of a field. Opens the file once more."""
         with contextlib.ExitStack() as life:
             first = itertools.islice(itertools.chain.from_iterable(self._open(life)[1]), SAMPLE)
-            return values_of((value for value in first if isinstance(value, dict)), field)
+            return get_column((value for value in first if isinstance(value, dict)), field)
 
     def _reject(self, values: Sequence[Any], chunk: Chunk) -> None:
         for number, value in enumerate(values, self.position - len(values) + 1):

@@ -12,7 +12,7 @@ from typing import Annotated, cast
 import msgspec
 
 from collect_node.plugin import Erasure, Record, RecordError
-from collect_node.plugin.exact_json import are_many, exact
+from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
 from plugins.files.formats.line_source import LineReader, LineSource, lines_of
 from plugins.files.reading.source import Chunk, FileOptions
@@ -23,7 +23,7 @@ from plugins.files.writing.sink import BLOCK, FileSink, FileSinkOptions
 BROKEN = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 """The errors raised for a line that is not a record. RecursionError: it is nested too deeply."""
 _decoder = msgspec.json.Decoder(Record)
-_decoder_exactly = msgspec.json.Decoder(Record, float_hook=exact)
+_decoder_exactly = msgspec.json.Decoder(Record, float_hook=parse_exact_number)
 
 
 class JsonlOptions(FileOptions, kw_only=True):
@@ -36,7 +36,7 @@ class JsonlReader(LineReader):
     format_name = "JSON Lines"
 
     def _records(self, text: bytes, lines: int, chunk: Chunk) -> list[Record]:
-        decoder = _decoder_exactly if are_many(text) else _decoder
+        decoder = _decoder_exactly if has_long_numbers(text) else _decoder
         with contextlib.suppress(*BROKEN):
             records = decoder.decode_lines(text)
             # it also accepts records that span lines, and several on one line
@@ -110,7 +110,7 @@ class JsonlSink(FileSink):
         found = 0
         with io.BufferedReader(cast("io.RawIOBase", self._store.open(name)), BLOCK) as file:
             for line in file:
-                if erasure.matches(_decoder_exactly.decode(line).get(erasure.field)):
+                if erasure.matches_value(_decoder_exactly.decode(line).get(erasure.field)):
                     found += 1
                 elif rest is not None:
                     rest.add(line, 1)

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from typing import IO, Any
 
 from collect_node.plugin import Permanent, Record, Rejected
-from collect_node.plugin.ordering import values_of
+from collect_node.plugin.ordering import get_column
 from plugins.files.formats import content
 from plugins.files.reading.lines import (
     BOM,
@@ -78,7 +78,7 @@ class LineReader(Reader):
 
     def _values(self, head: bytes, field: str) -> list[Any]:
         lines = head.removeprefix(BOM).split(self.line_end)[:SAMPLE]
-        return values_of(self._records(self.line_end.join(lines), len(lines), Chunk()), field)
+        return get_column(self._records(self.line_end.join(lines), len(lines), Chunk()), field)
 
     def _from(self, stream: IO[bytes], segment: Segment) -> Iterator[bytes]:
         """Go to a segment of a plain file. Raises Permanent if the file has changed since the run was planned."""

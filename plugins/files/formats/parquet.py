@@ -29,7 +29,7 @@ from collect_node.plugin import (
     ordering,
 )
 from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.options import about, needs
+from collect_node.plugin.options import about, require_package
 from plugins.files.reading.casts import Type
 from plugins.files.reading.lines import cuts, targets
 from plugins.files.reading.shards import Segment
@@ -57,7 +57,7 @@ MOST_COLUMNS = 5000
 class ParquetOptions(FileOptions, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
-        needs("path", "pyarrow", EXTRA)
+        require_package("path", "pyarrow", EXTRA)
 
 
 class ParquetReader(Reader):
@@ -231,7 +231,7 @@ class ParquetSinkOptions(FileSinkOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        needs("path", "pyarrow", EXTRA)
+        require_package("path", "pyarrow", EXTRA)
 
 
 _NAMED = {
@@ -304,14 +304,14 @@ def _fitted(value: Any, kind: str) -> Any:
         return value if isinstance(value, str) else to_json(value).decode()
     if kind.startswith("decimal"):
         return Decimal(str(value))
-    key = ordering.parse(value)
+    key = ordering.to_sort_key(value)
     if key is None or key[0] != (ordering.NUMBER if _HOLDS[kind] else ordering.INSTANT):
         raise ValueError
     if kind.startswith("timestamp"):
-        time = datetime.fromisoformat(str(ordering.spell(key))[:26].rstrip("Z"))
+        time = datetime.fromisoformat(str(ordering.from_sort_key(key))[:26].rstrip("Z"))
         return time.replace(tzinfo=UTC) if kind == "timestamp" else time
     if kind == "date32":
-        return date.fromisoformat(str(ordering.spell(key))[:10])
+        return date.fromisoformat(str(ordering.from_sort_key(key))[:10])
     number = key[1]
     if isinstance(value, Decimal) and value and not number:  # too small for a float
         raise ValueError
@@ -504,7 +504,7 @@ class ParquetSink(FileSink):
                 )
             for number in range(file.num_row_groups):
                 table = file.read_row_group(number, columns=[erasure.field] if rest is None else None)
-                kept = [not erasure.matches(value) for value in table[erasure.field].to_pylist()]
+                kept = [not erasure.matches_value(value) for value in table[erasure.field].to_pylist()]
                 found += kept.count(False)
                 if rest is not None and any(kept):
                     writer.write_table(table.filter(kept))

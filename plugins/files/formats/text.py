@@ -7,7 +7,7 @@ from re import _parser  # type: ignore[attr-defined]  # `re` has no public way t
 from typing import Annotated
 
 from collect_node.plugin import Permanent, Record
-from collect_node.plugin.options import InvalidOption, OptionProblem, Usage, about, report_ignored
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.files.formats.line_source import LineReader, LineSource, lines_of
 from plugins.files.reading.source import BATCH, Chunk, FileOptions
 from plugins.files.stores.charset import is_text
@@ -40,7 +40,7 @@ class LinesOptions(FileOptions, kw_only=True):
                 "pattern", "has no named group", remedy="name the parts, as in (?P<ip>[0-9.]+)"
             )
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
         if self.pattern and self.field != "line":
             yield report_ignored("field", "with pattern, whose groups name the fields")

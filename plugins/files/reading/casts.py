@@ -8,7 +8,7 @@ from decimal import Decimal
 from typing import Annotated, Any, Literal, NamedTuple
 
 from collect_node.plugin import ordering
-from collect_node.plugin.exact_json import EXACT, from_json
+from collect_node.plugin.exact_json import FLOAT_DIGITS, from_json
 from collect_node.plugin.options import formerly
 from plugins import formats
 
@@ -132,7 +132,7 @@ def _integers(texts: Sequence[str]) -> list[Any]:
 
 def _numbers(texts: Sequence[str]) -> list[Any]:
     joined = "".join(texts)
-    if any(letter in joined for letter in "_nNeE") or max(map(len, texts)) > EXACT:
+    if any(letter in joined for letter in "_nNeE") or max(map(len, texts)) > FLOAT_DIGITS:
         raise ValueError  # Python reads "nan", and rounds 1e400 to infinity
     return [int(text) if text.isdigit() else float(text) for text in texts]
 
@@ -162,5 +162,5 @@ def _instant(layout: formats.Layout, day: bool, text: str) -> str:  # noqa: FBT0
     key = layout.read(text)
     if key is None or key[0] != ordering.INSTANT:
         raise ValueError
-    written = str(ordering.spell(key))
+    written = str(ordering.from_sort_key(key))
     return written[:10] if day else written

@@ -44,7 +44,7 @@ from collect_node.plugin.options import (
     InvalidOption,
     MaybeSecret,
     OptionProblem,
-    Usage,
+    PluginUsage,
     about,
     check_headers,
     report_ignored,
@@ -146,7 +146,7 @@ class FileOptions(PluginOptions, kw_only=True):
         except Unsupported as error:
             raise InvalidOption("path", str(error), allowed=READABLE, remedy=error.remedy) from None
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         if self.headers and not self.path.startswith(("http://", "https://")):
             yield report_ignored("headers", "unless path is an http or https URL")
         if self.s3 is not None and not self.path.startswith("s3://"):
@@ -285,7 +285,7 @@ class PartitionReader(Reader):
         with contextlib.closing(self._open_reader(None)) as reader:
             records = reader.take(SAMPLE, 1 << 20).records
         add_partition_values(records, self._values)
-        return ordering.values_of(records, field)
+        return ordering.get_column(records, field)
 
 
 class FileSource(Source):
@@ -622,7 +622,7 @@ class SliceFinder:
 
     def __init__(self, field: str, slices: list[tuple[Any, Any]], layouts: Mapping[str, str]) -> None:
         self._field, self._layouts = field, layouts
-        self._slices = sorted((*ordering.bounds(*ends), index) for index, ends in enumerate(slices))
+        self._slices = sorted((*ordering.parse_bounds(*ends), index) for index, ends in enumerate(slices))
         self._seen: set[Any] = set()
         self._known: dict[Any, int | None] = {}
 
@@ -630,7 +630,7 @@ class SliceFinder:
         """A selection that keeps nothing and notes all values."""
         self._domain = self._slices[0][0][0]
         read = layout_of(self._field, self._domain, sample, self._layouts).read
-        self._read = ordering.in_domain(self._domain, read)
+        self._read = ordering.adapt_parser(self._domain, read)
         return Selection(self._field, self._note)
 
     def take(self) -> set[int]:
@@ -638,7 +638,7 @@ class SliceFinder:
 
         The first slice reports the values that cannot be compared.
         """
-        if len(self._known) > ordering.MEMO:
+        if len(self._known) > ordering.MAX_CACHED_VALUES:
             self._known.clear()
         found = {self._slice_of(value) for value in self._seen}
         self._seen.clear()
@@ -654,7 +654,7 @@ class SliceFinder:
             self._known[key] = self._search(self._read(value))
         return self._known[key]
 
-    def _search(self, key: ordering.Key | None) -> int | None:
+    def _search(self, key: ordering.SortKey | None) -> int | None:
         if key is None or key[0] != self._domain:
             return 0
         at = bisect.bisect_right(self._slices, key, key=itemgetter(0)) - 1

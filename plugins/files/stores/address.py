@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 
 from collect_node.plugin import PluginContext
-from collect_node.plugin.options import InvalidOption, check_url, needs
+from collect_node.plugin.options import InvalidOption, check_url, require_package
 from plugins.files.stores.bucket import S3, BucketFiles, check_network
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.inputs import LocalFiles, Place
@@ -37,7 +37,7 @@ def check_address(path: str, schemes: Sequence[str]) -> None:
         raise InvalidOption(
             "path", "names no bucket of letters, digits, . _ and -", remedy="write it as s3://bucket/folder"
         )
-    needs("path", "obstore", "s3")
+    require_package("path", "obstore", "s3")
 
 
 def hosts_of(path: str, s3: S3 | None) -> list[str]:

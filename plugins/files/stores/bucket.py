@@ -12,7 +12,7 @@ import msgspec
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
 from collect_node.plugin.hosts import parse_hosts
 from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, about, check_url
-from collect_node.plugin.tree import fixed, is_pattern, matches
+from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from plugins.files.stores.inputs import File, near
 from plugins.files.stores.ranged import ranged
 from plugins.net import address_of, certificate_error
@@ -195,7 +195,7 @@ class BucketFiles:
     def __init__(self, path: str, options: S3, address: str = "") -> None:
         self._path, self._bucket = path, Bucket(path, options, address)
         self._pattern = self._bucket.path
-        self._fixed = fixed(self._pattern)
+        self._fixed = get_fixed_prefix(self._pattern)
 
     def find(self) -> list[File]:
         import obstore
@@ -219,7 +219,11 @@ class BucketFiles:
             pages = obstore.list(self._bucket.store, self._fixed, chunk_size=1000)
             metas = [meta for page in pages for meta in page]
         exact = [meta for meta in metas if meta["path"] == self._pattern]
-        return [self._file(meta) for meta in exact or metas if exact or matches(meta["path"], self._pattern)]
+        return [
+            self._file(meta)
+            for meta in exact or metas
+            if exact or matches_pattern(meta["path"], self._pattern)
+        ]
 
     def file(self, name: str) -> File | None:
         import obstore

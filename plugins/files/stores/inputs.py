@@ -25,7 +25,7 @@ from typing import IO, Protocol, cast
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Retryable, Roots
-from collect_node.plugin.tree import Outside, fixed
+from collect_node.plugin.tree import OutsideRoot, get_fixed_prefix
 from plugins.files.stores.charset import wide
 from plugins.files.stores.compression import Compression, Unsupported, detect_codec
 
@@ -83,13 +83,13 @@ class LocalFiles:
 
     def __init__(self, roots: Roots, path: str) -> None:
         self._path = path
-        self._tree, self._pattern = roots.tree(path)
+        self._tree, self._pattern = roots.open_tree(path)
         self._root = path.removesuffix(self._pattern)
-        self._fixed = fixed(self._pattern)
+        self._fixed = get_fixed_prefix(self._pattern)
 
     def find(self) -> list[File]:
         try:
-            names = [self._pattern] if self._is_file(self._pattern) else self._tree.find(self._pattern)
+            names = [self._pattern] if self._is_file(self._pattern) else self._tree.find_files(self._pattern)
         except TimeoutError as error:
             raise Permanent(
                 f"path {self._path!r}: {error.strerror}; name the folders instead of `**`", code="path"
@@ -138,7 +138,7 @@ class LocalFiles:
         """What the user may have meant."""
         folder, _, name = self._pattern.rpartition("/")
         with contextlib.suppress(OSError):
-            return near(name, (entry.name for entry in self._tree.folder(folder).entries()))
+            return near(name, (entry.name for entry in self._tree.open_folder(folder).list_entries()))
         return "; check the path and the root"
 
 
@@ -375,7 +375,7 @@ def failure(name: str, error: BaseException) -> CollectError:
     """The CollectError for an error of the system or a codec while reading `name`."""
     if isinstance(error, CollectError):
         return error
-    if isinstance(error, Outside):
+    if isinstance(error, OutsideRoot):
         return Permanent(
             f"{name}: {error.strerror}; use a path inside it, or declare the other folder as a root in node.toml",
             code="path",

@@ -12,7 +12,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from collect_node.plugin import Dropped, Permanent, Record, RecordError, ordering
-from collect_node.plugin.exact_json import text_of, to_json
+from collect_node.plugin.exact_json import to_json, to_text
 from collect_node.plugin.options import InvalidOption
 from plugins.files.stores.inputs import Unit
 
@@ -62,11 +62,11 @@ def add_partition_values(records: Sequence[Record], values: Mapping[str, Any]) -
     """
     unused = []
     for name, value in values.items():
-        own = Counter(text_of(record[name]) for record in records if record.get(name) is not None)
-        expected = ordering.parse(text_of(value))
-        if count := sum(count for text, count in own.items() if ordering.parse(text) != expected):
+        own = Counter(to_text(record[name]) for record in records if record.get(name) is not None)
+        expected = ordering.to_sort_key(to_text(value))
+        if count := sum(count for text, count in own.items() if ordering.to_sort_key(text) != expected):
             reason = "a partition folder's value was not used, because the file has another one"
-            unused.append(Dropped(reason, count, f"{name}={text_of(value)}", expected=True))
+            unused.append(Dropped(reason, count, f"{name}={to_text(value)}", expected=True))
         for record in records:
             if record.get(name) is None:
                 record[name] = value
@@ -116,7 +116,7 @@ class Partitions:
             else f"{field}={_named(value, unit, record)}"
             for (field, unit), value in zip(self._fields, values, strict=True)
         )
-        if len(self._known) >= ordering.MEMO:
+        if len(self._known) >= ordering.MAX_CACHED_VALUES:
             self._known.clear()
         self._folders.add(folder)
         if len(self._folders) > MOST_FOLDERS:
@@ -138,8 +138,8 @@ def _named(value: Any, unit: str, record: Record) -> str:
     if value is None or value == "":
         return NULL
     if unit:
-        instant = ordering.canonical(value)
-        if not isinstance(instant, str) or ordering.parse(value) is None or ordering.is_text(value):
+        instant = ordering.to_canonical(value)
+        if not isinstance(instant, str) or ordering.to_sort_key(value) is None or ordering.is_text(value):
             raise RecordError(record, f"{value!r} is not a time, so it has no {unit}", code="partition")
         return instant[: UNITS[unit]].replace("T", "-")
     text = value if isinstance(value, str) else to_json(value).decode()

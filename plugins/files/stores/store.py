@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import IO, Protocol
 
 from collect_node.plugin import Permanent, Retryable, Roots
-from collect_node.plugin.tree import Folder
+from collect_node.plugin.tree import OpenFolder
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _REFUSED = (
@@ -112,8 +112,8 @@ class FolderStore:
     """A folder below a root. It is created when something is written."""
 
     def __init__(self, roots: Roots, path: str) -> None:
-        self._tree, self._path = roots.tree(path)
-        self._top: Folder | None = None
+        self._tree, self._path = roots.open_tree(path)
+        self._top: OpenFolder | None = None
 
     def look(self) -> None:
         """Nothing to refresh: all methods read the folder directly."""
@@ -221,31 +221,31 @@ class FolderStore:
         """The folder closes itself after its last use. A cancelled publish may still use it in a thread."""
         self._top = None
 
-    def _base(self) -> Folder:
+    def _base(self) -> OpenFolder:
         if self._top is None:
-            self._top = self._tree.folder(self._path)
+            self._top = self._tree.open_folder(self._path)
         return self._top
 
-    def _inner(self, path: str, *, make: bool = False) -> Folder:
+    def _inner(self, path: str, *, make: bool = False) -> OpenFolder:
         if make and self._top is None:
-            self._top = self._tree.folder(self._path, make=True)
+            self._top = self._tree.open_folder(self._path, make=True)
         folder = self._base()
         for name in filter(None, path.split("/")):
-            folder = folder.folder(_plain(name), make=make)
+            folder = folder.open_folder(_plain(name), make=make)
         return folder
 
-    def _at(self, name: str, *, make: bool = False) -> tuple[Folder, str]:
+    def _at(self, name: str, *, make: bool = False) -> tuple[OpenFolder, str]:
         """The folder of a file, and the file's name in it."""
         path, _, last = name.rpartition("/")
         return self._inner(path, make=make), _plain(last)
 
     def _entries(self, path: str) -> Iterator[os.DirEntry[str]]:
         with contextlib.suppress(FileNotFoundError):
-            yield from self._inner(path).entries()
+            yield from self._inner(path).list_entries()
 
 
 class NewLocalFile:
-    def __init__(self, folder: Folder, name: str) -> None:
+    def __init__(self, folder: OpenFolder, name: str) -> None:
         self._folder, self._name = folder, name
         self._file: IO[bytes] = os.fdopen(_created(folder, name), "wb")
 
@@ -276,12 +276,12 @@ def _plain(name: str) -> str:
     return name
 
 
-def _created(folder: Folder, name: str) -> int:
+def _created(folder: OpenFolder, name: str) -> int:
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     return os.open(name, flags, 0o666, dir_fd=folder.descriptor)
 
 
-def _aside(folder: Folder, data: bytes) -> str:
+def _aside(folder: OpenFolder, data: bytes) -> str:
     """Write a durable file under a hidden random name. If writing fails, the file is removed."""
     name = f".{secrets.token_hex(8)}.new"
     file = NewLocalFile(folder, name)

@@ -31,7 +31,7 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 def order_of(generation: int, run: str) -> Order:
-    return (generation, ordering.parse(run), run)
+    return (generation, ordering.to_sort_key(run), run)
 
 
 def judge(markers: list[Marker]) -> Verdict:

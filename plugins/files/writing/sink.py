@@ -53,7 +53,7 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
-from collect_node.plugin.options import OptionProblem, Usage, about, report_ignored
+from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
 from plugins.files.stores.address import check_address, hosts_of, is_url, store_of
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.partitions import Partitions, check_partition
@@ -120,7 +120,7 @@ class FileSinkOptions(PluginOptions, kw_only=True):
         check_address(self.path, ("s3",))
         check_partition(self.partition)
 
-    def find_ignored(self, usage: Usage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.s3 is not None and not self.path.startswith("s3://"):
             yield report_ignored("s3", "unless path begins with s3://")
         if self.partition and self.path.lower().endswith(SUFFIXES[self.format]):

@@ -7,15 +7,15 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from collect_node.plugin.testing import FolderRoots, Target, check_sink
+from collect_node.plugin.testing import FolderRoots, SinkTarget, check_sink
 from plugins.starter.sink import SinkOptions, StarterSink
 
 
 def test_sink(tmp_path: Path) -> None:
-    def target(name: str) -> Target:
+    def target(name: str) -> SinkTarget:
         """An empty file for each check."""
         path = f"{name}.db"
-        return Target(
+        return SinkTarget(
             options=SinkOptions(path=path),
             stored=lambda: stored(tmp_path / path),
             roots=FolderRoots(tmp_path),

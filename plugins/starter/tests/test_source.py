@@ -2,10 +2,10 @@
 
 import asyncio
 
-from collect_node.plugin.testing import check_collector
+from collect_node.plugin.testing import check_source
 from plugins.starter.source import SourceOptions, StarterSource
 
 
 def test_source() -> None:
-    records = asyncio.run(check_collector(StarterSource, SourceOptions(area="America/")))
+    records = asyncio.run(check_source(StarterSource, SourceOptions(area="America/")))
     assert {"name": "America/New_York", "hours": -5.0} in records

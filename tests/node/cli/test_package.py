@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from collect_node import Client
-from collect_node.plugin.testing import check_collector
+from collect_node.plugin.testing import check_source
 from collect_node.schema.tasks import Task
 from node.cli.app import run
 from plugins.starter.source import SourceOptions, StarterSource
@@ -58,7 +58,7 @@ async def test_a_new_source_and_a_new_sink_work_at_once(tmp_path: Path, site: Pa
         assert node.run(collect(node)).state == "succeeded"
     with closing(sqlite3.connect(tmp_path / "out" / "zones.db")) as db:
         stored = [json.loads(record) for (record,) in db.execute("SELECT record FROM records")]
-    assert stored == await check_collector(StarterSource, SourceOptions(), sizes=(1000,))
+    assert stored == await check_source(StarterSource, SourceOptions(), sizes=(1000,))
 
 
 def test_a_name_that_is_taken_or_wrong_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -199,7 +199,7 @@ class LockedSource(CountSource):
         async with self.context.locks.hold("count", ttl=5) as lock:
             assert lock.number > 0
             async for batch in super().collect(context):
-                lock.check()
+                lock.require_held()
                 yield batch
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from collect_node.plugin import Permanent
-from collect_node.plugin.tree import Outside
+from collect_node.plugin.tree import OutsideRoot
 from node.backup.objects import new_keys
 from node.config.config import load
 from node.execution.roots import FolderRoots, roots_of
@@ -20,19 +20,19 @@ def store(tmp_path: Path) -> FolderStore:
 
 
 def test_no_sink_replaces_a_key(store: FolderStore, tmp_path: Path) -> None:
-    with pytest.raises(Outside):
+    with pytest.raises(OutsideRoot):
         store.move(store.aside(b"the token of a thief"), "token.txt")
     assert (tmp_path / "token.txt").read_text() == "the token of the owner"
 
 
 def test_no_sink_replaces_the_link_to_a_key(store: FolderStore, tmp_path: Path) -> None:
     (tmp_path / "token.txt").symlink_to((tmp_path / "token.txt").rename(tmp_path / "mounted"))
-    with pytest.raises(Outside):
+    with pytest.raises(OutsideRoot):
         store.move(store.aside(b"the token of a thief"), "token.txt")
 
 
 def test_no_task_reads_the_configuration(store: FolderStore) -> None:
-    with pytest.raises(Outside):
+    with pytest.raises(OutsideRoot):
         store.read("node.toml")
 
 
@@ -40,7 +40,7 @@ def test_no_task_reads_the_configuration(store: FolderStore) -> None:
 def test_no_task_creates_the_files_of_a_node(name: str, tmp_path: Path) -> None:
     with pytest.raises(Permanent, match="belongs to a node"):
         FolderRoots({"default": tmp_path}).resolve(name)
-    with pytest.raises(Outside):
+    with pytest.raises(OutsideRoot):
         FolderStore(FolderRoots({"default": tmp_path}), name).make_folder("")
 
 
@@ -51,13 +51,13 @@ def test_no_task_enters_the_backup(tmp_path: Path) -> None:
         (tmp_path / name / "day" / "object").touch()
     (tmp_path / "link").symlink_to("backup/day")
     roots = roots_of(load(None, {}, {}, cwd=tmp_path))
-    tree, _ = roots.tree("")
-    assert tree.find("**/object") == ["backup-of-shop/day/object"]
+    tree, _ = roots.open_tree("")
+    assert tree.find_files("**/object") == ["backup-of-shop/day/object"]
     assert roots.resolve("backup-of-shop/day").is_dir()
     for folder in ("backup", "backup/day", "link"):
         with pytest.raises(Permanent, match="belongs to a node"):
             roots.resolve(f"{folder}/new.db")
-        with pytest.raises(Outside):
+        with pytest.raises(OutsideRoot):
             tree.open(f"{folder}/object")
-        with pytest.raises(Outside):
-            tree.folder(f"{folder}/new", make=True)
+        with pytest.raises(OutsideRoot):
+            tree.open_folder(f"{folder}/new", make=True)

@@ -94,9 +94,9 @@ def test_what_belongs_to_a_node_is_closed_to_tasks(tmp_path: Path) -> None:
     for path in ("node/api.token", "node/archive.sqlite", "node/new", "tls.key", "link"):
         with pytest.raises(Permanent, match="belongs to a node"):
             roots.resolve(path)
-        tree, inner = roots.tree(path)
+        tree, inner = roots.open_tree(path)
         with pytest.raises(PermissionError):
             tree.open(inner)
     with pytest.raises(PermissionError):
-        roots.tree("node/out")[0].folder("node/out", make=True)
-    assert roots.tree("*.key")[0].find("**/*.token") == []
+        roots.open_tree("node/out")[0].open_folder("node/out", make=True)
+    assert roots.open_tree("*.key")[0].find_files("**/*.token") == []

@@ -94,7 +94,7 @@ async def test_a_plugin_holds_a_lock_while_its_block_runs(
         others = TaskLocks(ask_of(locks), "t", lambda: "task 2")
         async with mine.hold("x", ttl=1) as lock:
             await asyncio.wait_for(over.wait(), 20)  # it is renewed meanwhile
-            lock.check()
+            lock.require_held()
             seen = await locks.read("t", "x")
             assert (seen.holder, seen.token) == ("task 1", lock.number)
             with pytest.raises(Retryable) as caught:

@@ -8,7 +8,7 @@ import pytest
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from plugins.option_decoding import decode
+from plugins.option_decoding import decode_options
 from plugins.registry import Registry
 
 REGISTRY = Registry.installed()
@@ -153,4 +153,4 @@ def test_a_bulk_submit_checks_each_line() -> None:
 
 
 def test_a_stored_task_with_such_an_option_still_runs() -> None:
-    assert decode(REGISTRY.collector("csv").Options, {"path": "x.csv", "member": "*"}).member == "*"
+    assert decode_options(REGISTRY.collector("csv").Options, {"path": "x.csv", "member": "*"}).member == "*"

@@ -10,7 +10,7 @@ from node.services.tasks.control import identity
 from node.spec.check import Checked
 from node.spec.problems import InvalidSpec
 from plugins.http.options import HttpOptions
-from plugins.option_decoding import decode
+from plugins.option_decoding import decode_options
 from tests.node.spec.test_ignored_options import CSV, HTTP, REDIS, REGISTRY, SQLITE, make_checker, make_task
 
 MONGO = {"plugin": "mongodb", "url": "mongodb://example.org/shop", "collection": "c"}
@@ -84,7 +84,7 @@ def test_both_spellings_are_stored_in_the_old_one(
 
 
 def test_the_plugin_reads_a_stored_task_in_the_new_spelling() -> None:
-    stored = decode(HttpOptions, {"url": HTTP["url"], "parent": PARENT | OLD_ENDPOINT})
+    stored = decode_options(HttpOptions, {"url": HTTP["url"], "parent": PARENT | OLD_ENDPOINT})
     assert stored == msgspec.convert({"url": HTTP["url"], "parent": PARENT | NEW_ENDPOINT}, HttpOptions)
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from collect_node.plugin import Dropped, Permanent, Range, Since
 from plugins.files.formats.csv import CsvSource
-from plugins.option_decoding import decode
+from plugins.option_decoding import decode_options
 from tests.plugins.sample_data import collected, drops, full
 
 ROWS = [{"id": "1", "town": "Ulm"}, {"id": "2", "town": "Bern"}]
@@ -20,7 +20,7 @@ TABLE = b"id,town\n1,Ulm\n2,Bern\n"
 async def gather(folder: Path, data: bytes, shards: int = 1, **options: Any) -> tuple[list[Any], list[Any]]:
     name = options.setdefault("path", "x.csv")
     (folder / name).write_bytes(data)
-    chosen = decode(CsvSource.Options, options)
+    chosen = decode_options(CsvSource.Options, options)
     _, records, rejected = await collected(CsvSource, chosen, folder, full(hints={"shards": shards}))
     return records, [one.raw for one in rejected]
 

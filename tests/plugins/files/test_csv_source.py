@@ -10,11 +10,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from collect_node.plugin import CollectContext, CollectError, Permanent, Range, Retryable, Since
-from collect_node.plugin.testing import FolderRoots, multiset, plugin_context
+from collect_node.plugin.testing import FolderRoots, count_records, make_context
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.reading.shards import parts_of
-from plugins.option_decoding import OptionErrors, decode
+from plugins.option_decoding import OptionErrors, decode_options
 from tests.plugins.sample_data import DATA, collected, full, needs_data, shared
 
 CELLS = st.text(alphabet='ab,;"\n\r é\u2028\x0b\x1c\x85', max_size=6)
@@ -142,7 +142,7 @@ async def test_huge_fields(tmp_path: Path) -> None:
 
 async def started(folder: Path, **changes: Any) -> tuple[CsvSource, list[Any]]:
     collector = CsvSource()
-    await collector.initialize(plugin_context(options(**changes), roots=FolderRoots(folder)))
+    await collector.initialize(make_context(options(**changes), roots=FolderRoots(folder)))
     return collector, list(await collector.plan(full(hints={"shards": 2})))
 
 
@@ -264,7 +264,7 @@ async def test_columns_for_a_header_are_as_many_as_it_has(tmp_path: Path) -> Non
 )
 def test_options_that_cannot_be(wrong: dict[str, Any]) -> None:
     with pytest.raises(OptionErrors) as caught:
-        decode(CsvOptions, {"path": "x", **wrong})
+        decode_options(CsvOptions, {"path": "x", **wrong})
     assert len(caught.value.problems) == 1
     assert caught.value.problems[0].pointer.split("/")[1] in (*wrong, "columns")
 
@@ -292,7 +292,7 @@ async def test_flights_by_month_are_all_flights() -> None:
     assert len(plans) == 13
     assert not rejected
     assert len(records) == 336_776
-    assert multiset(records) == multiset(source)
+    assert count_records(records) == count_records(source)
 
 
 @shared
@@ -312,7 +312,7 @@ async def test_a_slice_reads_where_its_rows_are(tmp_path: Path) -> None:
     rows = [f"{place * 50},{number}" for place in "abcd" for number in range(1000)]
     (tmp_path / "series.csv").write_text("\n".join(["place,n", *rows]) + "\n")
     collector = CsvSource()
-    await collector.initialize(plugin_context(options(path="series.csv"), roots=FolderRoots(tmp_path)))
+    await collector.initialize(make_context(options(path="series.csv"), roots=FolderRoots(tmp_path)))
     request = full(mode="range", range=Range(field="n", from_=0, to=1000, step=2))
     plans = await collector.plan(request)
     assert len(plans) == 500

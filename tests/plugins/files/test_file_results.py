@@ -14,7 +14,7 @@ from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores import partitions
 from plugins.files.stores.store import FolderStore
 from plugins.files.writing import sink as files
-from plugins.option_decoding import OptionErrors, decode
+from plugins.option_decoding import OptionErrors, decode_options
 from tests.plugins.files.test_file_sinks import R1, R2, R3, batch, made
 
 
@@ -183,7 +183,7 @@ async def test_a_record_that_fits_into_no_folder_is_refused(
 
 def test_a_partition_is_a_field_or_a_part_of_a_time() -> None:
     with pytest.raises(OptionErrors, match="'a:week' is neither"):
-        decode(JsonlSink.Options, {"path": "out", "partition": ["a:week"]})
+        decode_options(JsonlSink.Options, {"path": "out", "partition": ["a:week"]})
 
 
 async def test_a_link_in_the_folder_leads_nowhere(tmp_path: Path) -> None:

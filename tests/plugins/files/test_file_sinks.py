@@ -19,20 +19,20 @@ from collect_node.plugin import (
     RunSummary,
     SinkContext,
 )
-from collect_node.plugin.testing import FolderRoots, made_up, multiset, plugin_context
+from collect_node.plugin.testing import FolderRoots, count_records, make_context, make_records
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.writing.commits import position_name, safe
 from tests.plugins.sample_data import csv_stored, jsonl_stored, manifest_of
 
 R1, R2, R3 = "2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z", "2026-01-03T00:00:00Z"
-ROWS = made_up(30)
+ROWS = make_records(30)
 
 
 async def made(base: Path, kind: Any = JsonlSink, **options: Any) -> Any:
     sink = kind()
     chosen = kind.Options(**{"path": "out", **options})
-    await sink.initialize(plugin_context(chosen, roots=FolderRoots(base)))
+    await sink.initialize(make_context(chosen, roots=FolderRoots(base)))
     return sink
 
 
@@ -120,7 +120,7 @@ async def test_a_crash_at_any_moment_loses_and_doubles_nothing(tmp_path: Path, r
         await attempt(base, replaces=replaces)
         rows = jsonl_stored(base / "out")
         wanted = ROWS if replaces else [{"id": 0}, *ROWS]
-        assert multiset(rows) == multiset(wanted), f"crash at {at}"
+        assert count_records(rows) == count_records(wanted), f"crash at {at}"
         assert not list((base / "out").glob("*.tmp")), f"crash at {at}: dot files are left"
     assert at > 20
 
@@ -143,7 +143,7 @@ async def test_another_task_is_refused(tmp_path: Path) -> None:
     await run_of(tmp_path, R1, ROWS)
     with pytest.raises(Permanent, match="task t, so task other cannot write there; choose another path"):
         await opened(tmp_path, R1, task="other")
-    assert multiset(jsonl_stored(tmp_path / "out")) == multiset(ROWS)
+    assert count_records(jsonl_stored(tmp_path / "out")) == count_records(ROWS)
 
 
 async def test_a_replacing_run_is_invisible_until_it_is_complete(tmp_path: Path) -> None:

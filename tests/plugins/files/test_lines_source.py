@@ -8,7 +8,7 @@ import pytest
 
 from collect_node.plugin import Permanent, Range
 from plugins.files.formats.text import LinesSource
-from plugins.option_decoding import OptionErrors, decode
+from plugins.option_decoding import OptionErrors, decode_options
 from tests.plugins.sample_data import collected, full
 
 LOG = b'10.0.0.1 - - [31/Jan/2024:23:59:59 +0000] "GET /"\n\n10.0.0.2 - - [01/Feb/2024:00:00:01 +0000] "GET /x"\n'
@@ -19,7 +19,7 @@ async def gather(
     folder: Path, data: bytes, request: Any = None, **options: Any
 ) -> tuple[list[Any], list[Any]]:
     (folder / "x.log").write_bytes(data)
-    chosen = decode(LinesSource.Options, {"path": "x.log", **options})
+    chosen = decode_options(LinesSource.Options, {"path": "x.log", **options})
     _, records, rejected = await collected(LinesSource, chosen, folder, request or full(hints={"shards": 2}))
     return records, [one.raw for one in rejected]
 
@@ -60,4 +60,4 @@ async def test_a_binary_file_is_no_log(tmp_path: Path) -> None:
 )
 def test_a_pattern_that_cannot_be(pattern: str, told: str) -> None:
     with pytest.raises(OptionErrors, match=told):
-        decode(LinesSource.Options, {"path": "x", "pattern": pattern})
+        decode_options(LinesSource.Options, {"path": "x", "pattern": pattern})

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import CollectContext, Permanent, ShardPlan
-from collect_node.plugin.testing import FolderRoots, plugin_context
+from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.stores import inputs
@@ -19,7 +19,7 @@ MANY = 40
 
 async def planned(folder: Path, path: str, shards: int) -> tuple[CsvSource, Sequence[ShardPlan]]:
     collector = CsvSource()
-    await collector.initialize(plugin_context(CsvOptions(path=path), roots=FolderRoots(folder)))
+    await collector.initialize(make_context(CsvOptions(path=path), roots=FolderRoots(folder)))
     return collector, await collector.plan(full(hints={"shards": shards}))
 
 

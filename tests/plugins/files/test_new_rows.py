@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Range, Since
-from collect_node.plugin.ordering import High
-from collect_node.plugin.testing import FolderRoots, plugin_context
+from collect_node.plugin.ordering import MaxValue
+from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.files.formats.text import LinesSource
@@ -22,15 +22,15 @@ class Task:
     """Does what a node does: hands the notes and the cursor of a published run to the next one."""
 
     def __init__(self, folder: Path, kind: Any = CsvSource, **options: Any) -> None:
-        self._context = plugin_context(kind.Options(**options), roots=FolderRoots(folder))
+        self._context = make_context(kind.Options(**options), roots=FolderRoots(folder))
         self._kind = kind
         self._notes: dict[str, Any] = {}
-        self._high = High()
+        self._high = MaxValue()
         self.dropped: list[Dropped] = []
 
     async def run(self, field: str = "", start: Any = None, **request: Any) -> list[str]:
         """The ids of the records."""
-        cursor = self._high.value(text=False)
+        cursor = self._high.to_cursor(text=False)
         since = Since(field, start if cursor is None else cursor, cursor is None) if field else None
         return await self._collect(full(mode="incremental", since=since, source_state=self._notes, **request))
 
@@ -50,7 +50,9 @@ class Task:
                 self.dropped += batch.dropped
                 if request.since is not None:
                     values = (record[request.since.field] for record in batch.records)
-                    self._high = self._high.over(values if batch.max_cursor is None else [batch.max_cursor])
+                    self._high = self._high.include_values(
+                        values if batch.max_cursor is None else [batch.max_cursor]
+                    )
         return found
 
 
@@ -202,7 +204,7 @@ async def test_thousands_of_small_files_need_few_shards(tmp_path: Path) -> None:
     for number in range(1200):
         write(tmp_path / f"{number:04d}.csv", f"id\n{number}\n")
     collector = CsvSource()
-    await collector.initialize(plugin_context(CsvSource.Options(path="*.csv"), roots=FolderRoots(tmp_path)))
+    await collector.initialize(make_context(CsvSource.Options(path="*.csv"), roots=FolderRoots(tmp_path)))
     plans = await collector.plan(full(hints={"shards": 4}))
     assert len(plans) <= 8
     task = Task(tmp_path, path="*.csv")

@@ -18,7 +18,7 @@ from collect_node.plugin import (
     RunSummary,
     SinkContext,
 )
-from collect_node.plugin.testing import FolderRoots, plugin_context
+from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.parquet import ParquetSink, ParquetSource
 from plugins.files.writing import parts
 from tests.plugins.files.test_file_results import collect
@@ -178,7 +178,7 @@ async def test_a_large_group_of_rows_needs_little_memory(tmp_path: Path) -> None
     tracemalloc.start()
     collector = ParquetSource()
     options = ParquetSource.Options(path="x.parquet")
-    await collector.initialize(plugin_context(options, roots=FolderRoots(tmp_path)))
+    await collector.initialize(make_context(options, roots=FolderRoots(tmp_path)))
     (plan,) = await collector.plan(full())
     async for some in collector.collect(CollectContext(request=full(), shard=plan)):
         assert some.records

@@ -12,12 +12,12 @@ import pytest
 from aiohttp import web
 
 from collect_node.plugin import CollectContext, Permanent, Record, Retryable
-from collect_node.plugin.testing import Target, check_collector, check_sink, plugin_context
+from collect_node.plugin.testing import SinkTarget, check_sink, check_source, make_context
 from plugins.files.formats.csv import CsvSink, CsvSource
 from plugins.files.formats.jsonl import JsonlSink, JsonlSource
 from plugins.files.stores import ranged
 from plugins.files.stores.bucket import S3
-from plugins.option_decoding import OptionErrors, decode
+from plugins.option_decoding import OptionErrors, decode_options
 from tests.contracts import test_collectors as contract
 from tests.contracts.test_collectors import as_csv, requests
 from tests.plugins.buckets import Files, bucket
@@ -65,7 +65,7 @@ def test_a_distant_file_is_read_like_a_near_one(monkeypatch: pytest.MonkeyPatch)
 async def collect(kind: Any, web_of: Api | None = None, request: Any = None, **options: Any) -> list[Any]:
     collector, request = kind(), request or full()
     http_of = web_of.pool.session if web_of is not None else None
-    await collector.initialize(plugin_context(kind.Options(**options), http=http_of))
+    await collector.initialize(make_context(kind.Options(**options), http=http_of))
     try:
         return [
             record
@@ -108,7 +108,7 @@ async def test_a_key_that_the_store_does_not_know(bucket: Files) -> None:
 async def test_an_object_that_is_replaced_meanwhile(bucket: Files) -> None:
     bucket.put("a.csv", CSV)
     collector = CsvSource()
-    await collector.initialize(plugin_context(CsvSource.Options(path="s3://files/a.csv", s3=bucket.access)))
+    await collector.initialize(make_context(CsvSource.Options(path="s3://files/a.csv", s3=bucket.access)))
     plan = (await collector.plan(full()))[0]
     bucket.put("a.csv", CSV + b"1,Ulm\n")
     with pytest.raises(Permanent, match="have changed since the run was planned"):
@@ -121,11 +121,11 @@ async def test_the_contract_of_sources(bucket: Files, name: str) -> None:
     bucket.put("b.csv.gz", gzip.compress(as_csv(contract.ROWS[20:])))
     request, expected = contract.REQUESTS[name]
     options = CsvSource.Options(path="s3://files/*.csv*", s3=bucket.access)
-    await check_collector(CsvSource, options, request=request, expected=expected, sizes=(7, 1000))
+    await check_source(CsvSource, options, request=request, expected=expected, sizes=(7, 1000))
     async with serving() as site:
         site.handler = answering(as_csv(contract.ROWS), ETag='"1"')
         options = CsvSource.Options(path=site.url("/rows.csv"))
-        await check_collector(
+        await check_source(
             CsvSource, options, http=site.pool.session, request=request, expected=expected, sizes=(7, 1000)
         )
 
@@ -133,10 +133,10 @@ async def test_the_contract_of_sources(bucket: Files, name: str) -> None:
 # ---- writing into a bucket
 
 
-def target_in(bucket: Files, base: Path) -> Callable[[str], Target]:
+def target_in(bucket: Files, base: Path) -> Callable[[str], SinkTarget]:
     """Folders of the bucket `files`. `base`: a folder for copies."""
 
-    def target(name: str) -> Target:
+    def target(name: str) -> SinkTarget:
         options = JsonlSink.Options(path=f"s3://files/{name}", s3=bucket.access)
 
         def stored() -> list[Record]:
@@ -146,7 +146,7 @@ def target_in(bucket: Files, base: Path) -> Callable[[str], Target]:
                 (base / name / file).write_bytes(store.read(file) or b"")
             return jsonl_stored(base / name)
 
-        return Target(options=options, stored=stored)
+        return SinkTarget(options=options, stored=stored)
 
     return target
 
@@ -240,7 +240,7 @@ async def test_a_file_without_a_version_is_not_read_on(site: Api) -> None:
     site.handler = answering(CSV, parts=False)
     collector = CsvSource()
     await collector.initialize(
-        plugin_context(CsvSource.Options(path=site.url("/rows.csv")), http=site.pool.session)
+        make_context(CsvSource.Options(path=site.url("/rows.csv")), http=site.pool.session)
     )
     plan = (await collector.plan(full()))[0]
     with pytest.raises(Permanent, match="may have changed"):
@@ -253,7 +253,7 @@ async def test_only_a_file_that_has_changed_is_read_again(site: Api, headers: di
     async def count(notes: dict[str, Any]) -> int:
         collector = CsvSource()
         options = CsvSource.Options(path=site.url("/rows.csv"))
-        await collector.initialize(plugin_context(options, http=site.pool.session))
+        await collector.initialize(make_context(options, http=site.pool.session))
         plans = await collector.plan(full(mode="incremental", source_state=notes))
         await collector.shutdown()
         notes |= collector.source_state
@@ -311,4 +311,4 @@ async def test_a_web_page_is_no_table(site: Api) -> None:
 )
 def test_addresses_that_are_refused(path: str, told: str) -> None:
     with pytest.raises(OptionErrors, match=told):
-        decode(CsvSource.Options, {"path": path})
+        decode_options(CsvSource.Options, {"path": path})

@@ -16,7 +16,7 @@ from plugins.http.answer import seconds_until
 from plugins.http.options import HttpOptions
 from plugins.http.session import Web
 from plugins.net import NetworkRules
-from plugins.option_decoding import OptionErrors, resolve
+from plugins.option_decoding import OptionErrors, resolve_options
 from tests.plugins.http_server import BY_CURSOR, ITEMS, NOW, Api, Handler, always, by_cursor, serving
 
 
@@ -351,6 +351,6 @@ async def test_a_byte_order_mark_is_skipped(api: Api) -> None:
 )
 def test_options_are_checked_with_a_pointer(options: dict[str, Any], pointer: str) -> None:
     with pytest.raises(OptionErrors) as caught:
-        resolve(HttpOptions, options, lambda _name: None)
+        resolve_options(HttpOptions, options, lambda _name: None)
     assert [problem.pointer for problem in caught.value.problems] == [pointer]
     assert msgspec.to_builtins(caught.value.problems)[0]["remedy"] or caught.value.problems[0].allowed

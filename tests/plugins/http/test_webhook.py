@@ -10,11 +10,11 @@ import pytest
 from aiohttp import web
 
 from collect_node.plugin import Batch, Permanent, PluginContext, RecordError, Retryable, SinkContext
-from collect_node.plugin.testing import Target, check_sink, plugin_context
+from collect_node.plugin.testing import SinkTarget, check_sink, make_context
 from plugins.http.session import Web
 from plugins.http.sink import WebhookOptions, WebhookSink
 from plugins.net import NetworkRules
-from plugins.option_decoding import OptionErrors, resolve
+from plugins.option_decoding import OptionErrors, resolve_options
 from tests.plugins.http_server import Api, serving
 
 ROWS = [{"id": n, "name": f"n{n}"} for n in range(5)]
@@ -38,9 +38,11 @@ class Receiver:
         return web.Response(status=status, text="said the receiver")
 
     async def sink(self, *, resume: Any = None, **options: Any) -> WebhookSink:
-        made = resolve(WebhookOptions, {"url": self.api.url(), **options}, {"S": "whsec_Y2FuYXJ5"}.get)
+        made = resolve_options(
+            WebhookOptions, {"url": self.api.url(), **options}, {"S": "whsec_Y2FuYXJ5"}.get
+        )
         sink = WebhookSink()
-        await sink.initialize(plugin_context(made, http=self.api.pool.session))
+        await sink.initialize(make_context(made, http=self.api.pool.session))
         assert (await sink.open(SinkContext(task="t", run="r", shard="0", resume=resume))).position == resume
         return sink
 
@@ -57,14 +59,14 @@ async def test_the_contract(receiver: Receiver, mode: str) -> None:
 
     class Connected(WebhookSink):
         async def initialize(self, context: PluginContext) -> None:
-            context = plugin_context(context.options, http=pool.session)
+            context = make_context(context.options, http=pool.session)
             await super().initialize(context)
 
     pool = Web(NetworkRules(allow=["127.0.0.1/32"]))
 
-    def target(name: str) -> Target:
+    def target(name: str) -> SinkTarget:
         receiver.bodies.clear()
-        return Target(
+        return SinkTarget(
             options=WebhookOptions(url=receiver.api.url(f"/{name}"), batch_size=4),
             stored=lambda: [record for body in receiver.bodies.values() for record in body],
             mode=mode,
@@ -130,5 +132,5 @@ async def test_a_shard_continues_where_it_has_reported(receiver: Receiver) -> No
 )
 def test_options_are_checked_with_a_pointer(options: dict[str, Any], pointer: str) -> None:
     with pytest.raises(OptionErrors) as caught:
-        resolve(WebhookOptions, {"url": "http://x/", **options}, lambda _name: None)
+        resolve_options(WebhookOptions, {"url": "http://x/", **options}, lambda _name: None)
     assert [problem.pointer for problem in caught.value.problems] == [pointer]

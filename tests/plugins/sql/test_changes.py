@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Batch, CollectContext, Permanent, Record, ShardPlan, Since
-from collect_node.plugin.testing import check_collector, plugin_context
-from plugins.option_decoding import OptionErrors, decode
+from collect_node.plugin.testing import check_source, make_context
+from plugins.option_decoding import OptionErrors, decode_options
 from plugins.sql.changes import MysqlChanges
 from tests.plugins.databases import Base, mysql
 from tests.plugins.sample_data import full
@@ -17,7 +17,7 @@ __all__ = ["mysql"]
 async def changes(base: Base, since: Any = None, resume: Any = None, **options: Any) -> list[Batch]:
     collector, request = MysqlChanges(), full(mode="incremental", since=Since("", since))
     await collector.initialize(
-        plugin_context(MysqlChanges.Options(url=base.url, table="t", idle_timeout=1e-9, **options))
+        make_context(MysqlChanges.Options(url=base.url, table="t", idle_timeout=1e-9, **options))
     )
     context = CollectContext(request=request, shard=ShardPlan(key="0"), resume=resume, batch_records=1000)
     try:
@@ -107,7 +107,7 @@ async def test_keys_are_those_of_the_table(mysql: Base) -> None:
 
 async def test_the_contract(mysql: Base) -> None:
     mysql.run("CREATE TABLE t (id int PRIMARY KEY)", "INSERT INTO t SELECT seq FROM seq_1_to_20")
-    await check_collector(
+    await check_source(
         MysqlChanges,
         MysqlChanges.Options(url=mysql.url, table="t", idle_timeout=0.1),
         request=full(mode="incremental", since=Since("")),
@@ -133,4 +133,4 @@ async def test_what_cannot_be_followed_is_refused(mysql: Base) -> None:
     with pytest.raises(Permanent, match="the server no longer has the changes since the last run"):
         await changes(mysql, {"file": "binlog.000999", "at": 4})
     with pytest.raises(OptionErrors, match="url: must name a database of MySQL or MariaDB"):
-        decode(MysqlChanges.Options, {"url": "postgresql://u@h/d", "table": "t"})
+        decode_options(MysqlChanges.Options, {"url": "postgresql://u@h/d", "table": "t"})

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Batch, Checkpoint, Retryable, RunSummary, SinkContext
-from collect_node.plugin.testing import plugin_context
-from plugins.option_decoding import OptionErrors, decode
+from collect_node.plugin.testing import make_context
+from plugins.option_decoding import OptionErrors, decode_options
 from plugins.sql.sink import SqlSink
 from plugins.sql.url import Access, parse
 from tests.plugins.databases import Base
@@ -72,7 +72,7 @@ async def test_a_connection_that_goes_silent_ends_the_attempt(
 @contextlib.asynccontextmanager
 async def open_sink(url: str, table: str) -> AsyncIterator[tuple[SqlSink, Any]]:
     sink = SqlSink()
-    await sink.initialize(plugin_context(SqlSink.Options(url=url, table=table, tls="off")))
+    await sink.initialize(make_context(SqlSink.Options(url=url, table=table, tls="off")))
     try:
         yield sink, (await sink.open(SinkContext(task="t", run="r", shard="0"))).position
     finally:
@@ -223,4 +223,4 @@ async def test_the_server_sees_the_encryption_of_the_url(mysql8: str, mode: str,
 )
 def test_other_parameters_are_refused_by_name(query: str, message: str) -> None:
     with pytest.raises(OptionErrors, match=message):
-        decode(SqlSink.Options, {"url": f"postgresql://u@h/d?{query}", "table": "t"})
+        decode_options(SqlSink.Options, {"url": f"postgresql://u@h/d?{query}", "table": "t"})

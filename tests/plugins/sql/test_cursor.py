@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, Permanent, Since, ordering
-from collect_node.plugin.testing import FolderRoots, plugin_context
+from collect_node.plugin.testing import FolderRoots, make_context
 from plugins import boundary
 from plugins.sql import horizon, scan, source
 from plugins.sql.cursor_boundary import find_max_value
@@ -38,7 +38,7 @@ class Task:
         since = Since("at", self.cursor, inclusive=self.keyed or self.cursor is None, keyed=self.keyed)
         request = full(mode="incremental", since=since, source_state=self.notes)
         collector = SqlSource()
-        context = plugin_context(self.options, roots=FolderRoots(self._folder))
+        context = make_context(self.options, roots=FolderRoots(self._folder))
         await collector.initialize(replace(context, alert=self._alert))
         try:
             plans = await collector.plan(request)
@@ -47,11 +47,11 @@ class Task:
             batches = [batch for context in contexts async for batch in collector.collect(context)]
         finally:
             await collector.shutdown()
-        high = ordering.High()
+        high = ordering.MaxValue()
         for batch in batches:
             values: Iterable[Any] = (record["at"] for record in batch.records)
-            high = high.over(values if batch.max_cursor is None else [batch.max_cursor])
-        self.cursor = ordering.cursor_after(self.cursor, [high.value(text=False)])
+            high = high.include_values(values if batch.max_cursor is None else [batch.max_cursor])
+        self.cursor = ordering.advance_cursor(self.cursor, [high.to_cursor(text=False)])
         self.notes |= collector.source_state
         return sorted(record["id"] for batch in batches for record in batch.records)
 

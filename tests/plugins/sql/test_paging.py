@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import CollectContext, Permanent, Record
-from collect_node.plugin.testing import FolderRoots, plugin_context
+from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.sql import scan
 from plugins.sql.postgresql import Postgresql
 from plugins.sql.source import SqlSource
@@ -28,9 +28,7 @@ NUMBERS = f"(SELECT a.d * 400 + b.d * 20 + c.d AS n FROM {DIGITS} a, {DIGITS} b,
 async def read(url: str, folder: Path = Path(), **options: Any) -> dict[str, list[Record]]:
     """The records of each stream, read in pages of `scan.ROWS`."""
     collector, request = SqlSource(), full()
-    await collector.initialize(
-        plugin_context(SqlSource.Options(url=url, **options), roots=FolderRoots(folder))
-    )
+    await collector.initialize(make_context(SqlSource.Options(url=url, **options), roots=FolderRoots(folder)))
     streams: dict[str, list[Record]] = {}
     try:
         for plan in await collector.plan(request):

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import CollectContext, Permanent, Range
-from collect_node.plugin.testing import FolderRoots, plugin_context
-from plugins.option_decoding import OptionErrors, decode
+from collect_node.plugin.testing import FolderRoots, make_context
+from plugins.option_decoding import OptionErrors, decode_options
 from plugins.sql import scan
 from plugins.sql.source import SqlSource
 from tests.plugins.sample_data import collected, full
@@ -75,7 +75,7 @@ async def test_keys_of_every_storage_class(tmp_path: Path, monkeypatch: pytest.M
     database(tmp_path, "CREATE TABLE t (k PRIMARY KEY, v)", f"INSERT INTO t VALUES {values}")
     collector, request = SqlSource(), full()
     options = SqlSource.Options(path="x.db", table="t")
-    await collector.initialize(plugin_context(options, roots=FolderRoots(tmp_path)))
+    await collector.initialize(make_context(options, roots=FolderRoots(tmp_path)))
     [plan] = await collector.plan(request)
     batches = [
         batch
@@ -163,7 +163,7 @@ async def test_a_cancelled_query_ends(tmp_path: Path) -> None:
     database(tmp_path)
     collector = SqlSource()
     options = SqlSource.Options(path="x.db", query=ENDLESS, key="k")
-    await collector.initialize(plugin_context(options, roots=FolderRoots(tmp_path)))
+    await collector.initialize(make_context(options, roots=FolderRoots(tmp_path)))
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(collector.plan(full()), 0.5)
     await asyncio.wait_for(collector.shutdown(), 5)
@@ -185,7 +185,7 @@ async def test_a_field_that_is_not_there(tmp_path: Path) -> None:
 @pytest.mark.parametrize("options", [{}, {"table": "a", "query": "b", "key": "c"}, {"query": "SELECT 1"}])
 def test_options_that_cannot_be(options: dict[str, str]) -> None:
     with pytest.raises(OptionErrors):
-        decode(SqlSource.Options, {"path": "x", **options})
+        decode_options(SqlSource.Options, {"path": "x", **options})
 
 
 async def test_a_row_beyond_all_bounds_is_refused(tmp_path: Path) -> None:

@@ -14,8 +14,8 @@ from collect_node.plugin import (
     RunSummary,
     SinkContext,
 )
-from collect_node.plugin.testing import plugin_context
-from plugins.option_decoding import OptionErrors, decode
+from collect_node.plugin.testing import make_context
+from plugins.option_decoding import OptionErrors, decode_options
 from plugins.sql.sink import SqlSink
 from tests.plugins.databases import Base, base, mysql, postgres
 
@@ -34,7 +34,7 @@ async def put(
     }
     chosen = SqlSink.Options(**{"url": base.url, "table": "t", **options})
     sink = SqlSink()
-    await sink.initialize(plugin_context(chosen))
+    await sink.initialize(make_context(chosen))
     try:
         position = (
             await sink.open(SinkContext(**{"task": "t", "run": run, "shard": "0", **context}))
@@ -164,7 +164,7 @@ async def test_changes_that_name_deleted_rows(base: Base, on_delete: str) -> Non
 
 async def test_several_tables_of_one_source(base: Base) -> None:
     sink = SqlSink()
-    await sink.initialize(plugin_context(SqlSink.Options(url=base.url, table="copy_{stream}")))
+    await sink.initialize(make_context(SqlSink.Options(url=base.url, table="copy_{stream}")))
     await sink.open(SinkContext(task="t", run=R1, shard="0"))
     with pytest.raises(Permanent, match="the records have no stream to name the table"):
         await sink.write(Batch("", [{"id": 1}], None, 1))
@@ -237,5 +237,5 @@ async def test_an_infinite_number_does_not_become_null(postgres: Base) -> None:
 )
 def test_options_that_cannot_be(options: dict[str, Any], message: str) -> None:
     with pytest.raises(OptionErrors) as caught:
-        decode(SqlSink.Options, {"url": "mysql://u@h/d", **options})
+        decode_options(SqlSink.Options, {"url": "mysql://u@h/d", **options})
     assert message in str(caught.value).replace("/", "", 1)

@@ -18,10 +18,10 @@ from collect_node.plugin import (
     Record,
     Since,
 )
-from collect_node.plugin.testing import plugin_context
+from collect_node.plugin.testing import make_context
 from plugins import boundary
 from plugins.net import NetworkRules
-from plugins.option_decoding import OptionErrors, decode
+from plugins.option_decoding import OptionErrors, decode_options
 from plugins.sql import scan, shards
 from plugins.sql.source import SqlSource
 from tests.plugins.databases import Base, base, mysql, postgres
@@ -61,7 +61,7 @@ async def test_errors_name_the_remedy(base: Base) -> None:
     found = {}
     for expected, options in wrong(base).items():
         collector = SqlSource()
-        await collector.initialize(plugin_context(SqlSource.Options(**{"url": base.url, **options})))
+        await collector.initialize(make_context(SqlSource.Options(**{"url": base.url, **options})))
         try:
             await collector.plan(full())
         except CollectError as error:
@@ -74,7 +74,7 @@ async def test_errors_name_the_remedy(base: Base) -> None:
 
 async def test_the_network_rules_hold(base: Base) -> None:
     collector = SqlSource()
-    context = plugin_context(SqlSource.Options(url=base.url, table="t"))
+    context = make_context(SqlSource.Options(url=base.url, table="t"))
     await collector.initialize(msgspec.structs.replace(context, network=NetworkRules()))
     with pytest.raises(Permanent, match=r"127\.0\.0\.1, which is loopback; to allow it, add"):
         await collector.plan(full())
@@ -103,7 +103,7 @@ async def test_the_network_rules_hold(base: Base) -> None:
 )
 def test_options_that_cannot_be(options: dict[str, Any], message: str) -> None:
     with pytest.raises(OptionErrors) as caught:
-        decode(SqlSource.Options, options)
+        decode_options(SqlSource.Options, options)
     assert message in str(caught.value).replace("/", "", 1)
     assert "u:secret" not in str(caught.value.problems)
 
@@ -166,7 +166,7 @@ async def test_values_lose_nothing(
     assert record == dict(zip(names, (value for _, value, _ in types.values()), strict=True))
     assert [type(value) for value in record.values()] == [type(value) for _, value, _ in types.values()]
     collector = SqlSource()
-    await collector.initialize(plugin_context(SqlSource.Options(url=base.url, table="t")))
+    await collector.initialize(make_context(SqlSource.Options(url=base.url, table="t")))
     [stream] = await collector.discover()
     await collector.shutdown()
     assert (stream.name, stream.key) == ("t", ("id",))
@@ -263,7 +263,7 @@ async def test_rows_that_change_during_a_run_are_left_to_the_next(base: Base) ->
         "INSERT INTO t VALUES (1, 1), (2, 2), (3, 3)",
     )
     collector, request = SqlSource(), full(mode="incremental", since=Since("version"))
-    await collector.initialize(plugin_context(SqlSource.Options(url=base.url, table="t")))
+    await collector.initialize(make_context(SqlSource.Options(url=base.url, table="t")))
     plans = await collector.plan(request)
     base.run("UPDATE t SET version = 4 WHERE id = 1", "UPDATE t SET version = 5 WHERE id = 3")
     contexts = [CollectContext(request=request, shard=plan) for plan in plans]
@@ -301,7 +301,7 @@ async def test_all_tables_of_a_schema(base: Base) -> None:
         )
     options = SqlSource.Options(url=base.url, schema=schema, exclude=["audit_*"])
     collector, request = SqlSource(), full()
-    await collector.initialize(plugin_context(options))
+    await collector.initialize(make_context(options))
     found = {}
     for plan in await collector.plan(request):
         async for batch in collector.collect(CollectContext(request=request, shard=plan)):
@@ -362,7 +362,7 @@ async def test_a_cancelled_query_ends_on_the_server(base: Base) -> None:
             "AND pid <> pg_backend_pid()"
         )
     collector = SqlSource()
-    await collector.initialize(plugin_context(SqlSource.Options(url=base.url, query=sleep, key="id")))
+    await collector.initialize(make_context(SqlSource.Options(url=base.url, query=sleep, key="id")))
     task = asyncio.create_task(collector.plan(full()))
     await until(lambda: bool(base.rows(busy)))
     task.cancel()

@@ -16,20 +16,20 @@ from collect_node.plugin import (
     RunSummary,
     SinkContext,
 )
-from collect_node.plugin.testing import FolderRoots, made_up, plugin_context
-from plugins.option_decoding import OptionErrors, decode
+from collect_node.plugin.testing import FolderRoots, make_context, make_records
+from plugins.option_decoding import OptionErrors, decode_options
 from plugins.sql.sink import SqlSink
 from plugins.sql.sqlite import Sqlite
 from tests.plugins.sample_data import table_stored
 
 R1, R2, R3 = "2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z", "2026-01-03T00:00:00Z"
-ROWS = made_up(10)
+ROWS = make_records(10)
 
 
 async def made(base: Path, table: str = "rows") -> SqlSink:
     sink = SqlSink()
     options = SqlSink.Options(path="out/x.db", table=table)
-    await sink.initialize(plugin_context(options, roots=FolderRoots(base)))
+    await sink.initialize(make_context(options, roots=FolderRoots(base)))
     return sink
 
 
@@ -217,7 +217,7 @@ async def test_a_file_that_is_no_database(tmp_path: Path) -> None:
 @pytest.mark.parametrize("table", ["", "sqlite_x", "_collect_positions", "a\0b"])
 def test_names_that_no_table_may_have(table: str) -> None:
     with pytest.raises(OptionErrors):
-        decode(SqlSink.Options, {"path": "x", "table": table})
+        decode_options(SqlSink.Options, {"path": "x", "table": table})
 
 
 async def test_a_full_run_in_append_mode_replaces_when_the_node_says_so(tmp_path: Path) -> None:

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Batch, Permanent
-from collect_node.plugin.testing import plugin_context
-from plugins.option_decoding import OptionErrors, decode
+from collect_node.plugin.testing import make_context
+from plugins.option_decoding import OptionErrors, decode_options
 from plugins.transforms.fields import FieldsOptions, FieldsTransform
 
 RECORD = {"id": "7", "town": "Ulm", "note": "x"}
@@ -19,9 +19,9 @@ RECORD = {"id": "7", "town": "Ulm", "note": "x"}
 def applied(options: dict[str, Any], *records: dict[str, Any], **batch: Any) -> Batch:
     """`mask_key` is the value of the secret, as a plugin gets it."""
     key = options.pop("mask_key", None)
-    checked = decode(FieldsOptions, options | ({"mask_key": {"secret": key}} if key else {}))
+    checked = decode_options(FieldsOptions, options | ({"mask_key": {"secret": key}} if key else {}))
     transform = FieldsTransform()
-    asyncio.run(transform.initialize(plugin_context(checked)))
+    asyncio.run(transform.initialize(make_context(checked)))
     return transform.apply(
         Batch(**{"stream": "", "records": list(records), "start": None, "end": 1, **batch})
     )
@@ -195,7 +195,7 @@ def test_sinks_learn_the_types_that_json_does_not_show() -> None:
 )
 def test_mistakes(options: dict[str, Any], pointer: str, words: str) -> None:
     with pytest.raises(OptionErrors) as refused:
-        decode(FieldsOptions, options)
+        decode_options(FieldsOptions, options)
     (problem,) = refused.value.problems
     assert problem.pointer == pointer
     assert words in f"{problem.message}; {problem.remedy}"

@@ -7,8 +7,8 @@ import msgspec
 import pytest
 
 from collect_node.plugin import Batch, Dropped, Permanent, Rejected
-from collect_node.plugin.testing import plugin_context
-from plugins.option_decoding import OptionErrors, decode
+from collect_node.plugin.testing import make_context
+from plugins.option_decoding import OptionErrors, decode_options
 from plugins.transforms.schema import MOST, SchemaOptions, SchemaTransform
 
 OLD = {"id": 1, "town": "Ulm"}
@@ -18,7 +18,7 @@ KNOWN = {"towns": ["id", "town"]}
 
 def made(known: dict[str, list[str]], **options: Any) -> SchemaTransform:
     transform = SchemaTransform()
-    context = plugin_context(decode(SchemaOptions, options))
+    context = make_context(decode_options(SchemaOptions, options))
     asyncio.run(transform.initialize(msgspec.structs.replace(context, known_fields=known)))
     return transform
 
@@ -79,4 +79,4 @@ def test_a_field_for_each_id_does_not_fill_the_memory() -> None:
 
 def test_a_required_field_must_be_known() -> None:
     with pytest.raises(OptionErrors, match="'town' is not in fields"):
-        decode(SchemaOptions, {"new_fields": "freeze", "fields": ["id"], "required": ["town"]})
+        decode_options(SchemaOptions, {"new_fields": "freeze", "fields": ["id"], "required": ["town"]})

@@ -10,8 +10,8 @@ import pytest
 from aiohttp import web
 
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, Retryable, Since
-from collect_node.plugin.testing import MemoryCache, check_collector, plugin_context
-from plugins.option_decoding import OptionErrors, decode
+from collect_node.plugin.testing import MemoryCache, check_source, make_context
+from plugins.option_decoding import OptionErrors, decode_options
 from plugins.web.crawl import CrawlSource
 from plugins.web.feed import FeedSource
 from plugins.web.options import CrawlOptions
@@ -52,7 +52,7 @@ class Site:
 
     async def read(self, kind: Any, *, resume: Any = None, since: Any = None, **options: Any) -> list[Any]:
         source, self.batches = kind(), []
-        context = plugin_context(decode(kind.Options, options), http=self.api.pool.session)
+        context = make_context(decode_options(kind.Options, options), http=self.api.pool.session)
         await source.initialize(msgspec.structs.replace(context, cache=self.cache))
         request = CollectRequest(
             task="t",
@@ -143,12 +143,12 @@ def test_selectors_become_fields() -> None:
 )
 def test_wrong_options_are_named(wrong: dict[str, Any]) -> None:
     with pytest.raises(OptionErrors, match=f"/{next(iter(wrong))}"):
-        decode(CrawlOptions, {"urls": ["http://h"], **wrong})
+        decode_options(CrawlOptions, {"urls": ["http://h"], **wrong})
 
 
 async def test_a_crawl_keeps_the_contract(site: Site) -> None:
     site.pages["/d"] = '<link rel="canonical" href="/a">'
-    found = await check_collector(
+    found = await check_source(
         CrawlSource, CrawlOptions(urls=[site.api.url("/")]), http=site.api.pool.session
     )
     assert [(record["url"][-1], record["depth"]) for record in found] == [
@@ -264,7 +264,7 @@ async def test_rss_keeps_the_contract(site: Site) -> None:
     ] = """<rss version="2.0"><channel><title>News</title><item><title>Tea & more</title><link>/tea</link>
     <pubDate>Mon, 01 Jan 2024 10:00:00 +0200</pubDate><enclosure url="http://h/t.mp3"/></item></channel></rss>"""
     options = FeedSource.Options(url=site.api.url("/"))
-    (record,) = await check_collector(FeedSource, options, http=site.api.pool.session, sizes=[1])
+    (record,) = await check_source(FeedSource, options, http=site.api.pool.session, sizes=[1])
     assert (record["feed"], record["title"], record["url"]) == ("News", "Tea & more", site.api.url("/tea"))
     assert (record["published"], record["enclosures"]) == ("2024-01-01T08:00:00Z", ["http://h/t.mp3"])
 
