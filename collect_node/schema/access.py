@@ -15,7 +15,7 @@ ROLES: tuple[Role, ...] = ("viewer", "operator", "admin")
 class Secret(msgspec.Struct, kw_only=True):
     """A secret, without its value.
 
-    `hosts`: the only hosts that it may go to; null: any. `nodes`: names of the live nodes that have it.
+    Tasks can send it only to `hosts`, or to any host if that is null. `nodes` names the live nodes that have it.
     """
 
     name: str
@@ -24,7 +24,7 @@ class Secret(msgspec.Struct, kw_only=True):
 
 
 class SecretChange(msgspec.Struct, kw_only=True):
-    """Which nodes have stored or deleted a secret. `failed`: node name -> why it failed there."""
+    """The `nodes` that have stored or deleted a secret. `failed` maps each other node's name to its error."""
 
     name: str
     nodes: list[str]
@@ -32,9 +32,7 @@ class SecretChange(msgspec.Struct, kw_only=True):
 
 
 class JoinToken(msgspec.Struct, kw_only=True):
-    """A one-time token with which nodes join. `uses`: how many may join. `used`: the nodes that have joined
-    with it.
-    """
+    """A token with which up to `uses` new nodes can join the mesh. `used` lists those that have joined with it."""
 
     id: str
     state: Literal["open", "used", "expired", "withdrawn"]
@@ -45,21 +43,21 @@ class JoinToken(msgspec.Struct, kw_only=True):
 
 
 class IssuedToken(JoinToken, kw_only=True):
-    """A new one-time token. `token` is shown only once. `command` starts a node with it."""
+    """A new join token. `token` is shown only once. `command` is the command line that starts a node with it."""
 
     token: str
     command: str
 
 
 class JoinKey(msgspec.Struct, kw_only=True):
-    """The key of the mesh. `generation`: how often it was rotated. The API never returns the key itself."""
+    """Identifies the key of the mesh, which the API never returns. `generation` counts its rotations."""
 
     mesh: str
     generation: int
 
 
 class Revocation(msgspec.Struct, kw_only=True):
-    """Whether a node is shut out of the mesh. `generation`: generation of the mesh's key."""
+    """Whether a node is banned from the mesh. `generation` counts the rotations of the mesh's key."""
 
     node: str
     name: str
@@ -71,12 +69,14 @@ QuotaCount = Annotated[int, Meta(ge=0, le=1 << 60)]
 
 
 class TenantPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What a tenant may use. `weight`: its share of a busy mesh, relative to the other tenants.
+    """The quotas and permissions of a tenant. A quota of null means no limit.
 
-    Quotas, null for no limit. `tasks`: tasks that have not ended. `running`: shards that run at once. `submit_rate`:
-    new tasks per second. `records_per_day`, `bytes_per_day`: read since midnight, UTC. `storage`: bytes in its folder.
-
-    `roots`, `networks`, `secrets`: what its tasks may use besides its own folder, public addresses and its own secrets.
+    - `weight`: its share of a busy mesh, relative to the other tenants.
+    - `tasks`, `running`: the most tasks that have not ended, and the most shards that run at once.
+    - `submit_rate`: the most new tasks per second.
+    - `records_per_day`, `bytes_per_day`: the most that its tasks may read in a day, which begins at midnight UTC.
+    - `storage`: the most bytes in its folder.
+    - `roots`, `networks`, `secrets`: what its tasks may use besides its own folder, its own secrets and public hosts.
     """
 
     weight: Annotated[float, Meta(ge=0.01, le=1000)] = 1.0
@@ -96,7 +96,7 @@ GRANTS = ("roots", "networks", "secrets")
 
 
 class Tenant(msgspec.Struct, kw_only=True):
-    """A tenant. `used`: quota -> about how much of it is used. `held`: why none of its shards start now."""
+    """A tenant. `used` estimates its usage of each quota. If its shards cannot start now, `held` says why."""
 
     name: str
     policy: TenantPolicy
@@ -105,10 +105,10 @@ class Tenant(msgspec.Struct, kw_only=True):
 
 
 class AccessToken(msgspec.Struct, kw_only=True):
-    """A token with which programs and people use the API, without its secret.
+    """A token for the API, without its secret value.
 
-    `tenant`: null for a token for the whole mesh.
-    `expires_at`: null if it never expires. `last_used_at`: to the minute; null if it was never used.
+    `tenant` is null if it is valid for the whole mesh. `expires_at` is null if it never expires. `last_used_at` is
+    accurate to a minute, and null if the token was never used.
     """
 
     id: str
@@ -130,10 +130,11 @@ class CreatedAccessToken(AccessToken, kw_only=True):
 class AuditEntry(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A request that changed something, or that was refused because of its token or role.
 
-    `node`: the name of the node that answered. `who`: the name of the token; absent: no valid one. `on`: what the
-    operation was about. `status`: the HTTP status of the answer. `skipped`: earlier requests with the same token
-    that changed nothing and were only counted. `tenant`: the token's tenant. `changes`: JSON pointer -> [value before,
-    value after].
+    - `who`, `tenant`: the name and tenant of the token. `who` is absent if there was no valid token.
+    - `on`: the object of the operation, such as a task.
+    - `status`, `node`: the HTTP status of the response, and the name of the node that sent it.
+    - `skipped`: the number of earlier requests with this token that changed nothing and were not recorded.
+    - `changes`: the old and the new value of each changed field, by JSON pointer.
     """
 
     at: str
@@ -149,14 +150,14 @@ class AuditEntry(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class AuditPage(msgspec.Struct, kw_only=True):
-    """Entries, the oldest first. `missing`: name of a node that did not answer -> why."""
+    """Entries of the audit log, the oldest first. `missing` maps each node that did not answer to the reason."""
 
     entries: list[AuditEntry]
     missing: dict[str, str]
 
 
 class AuditCheck(msgspec.Struct, kw_only=True):
-    """Whether the audit log of a node is intact. `sound`: null if the node did not answer."""
+    """Whether the audit log of a node is unaltered. `sound` is null if the node did not answer."""
 
     node: str
     sound: bool | None
@@ -165,26 +166,29 @@ class AuditCheck(msgspec.Struct, kw_only=True):
 
 
 class SessionCode(msgspec.Struct, kw_only=True):
-    """A single-use code that signs a browser in. `expires_in`: seconds."""
+    """A single-use code that signs a browser in. It is valid for `expires_in` seconds."""
 
     code: str
     expires_in: float
 
 
 class SessionKey(msgspec.Struct, kw_only=True):
-    """The half of a session that the page keeps. The other half is in the cookie."""
+    """A browser session needs both a cookie and this key, which the web page stores."""
 
     key: str
 
 
 class LoginOffer(msgspec.Struct):
-    """`oidc`: whether people can sign in with OpenID Connect."""
+    """The available ways to sign in. `oidc` is true if OpenID Connect is set up."""
 
     oidc: bool
 
 
 class LoginStart(msgspec.Struct, kw_only=True):
-    """Send the browser to `url`. It must come back with this `state`. Keep `verifier` secret."""
+    """The first step of a sign-in. Send the browser to `url`, and check that it comes back with this `state`.
+
+    Keep `verifier` secret until the second step.
+    """
 
     url: str
     state: str
@@ -192,7 +196,7 @@ class LoginStart(msgspec.Struct, kw_only=True):
 
 
 class LoginCode(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """`code`: what the browser brought back. The other fields must match those of the first step."""
+    """The second step of a sign-in: the `code` that the browser brought back, and the values of the first step."""
 
     code: str
     verifier: str

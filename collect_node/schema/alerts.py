@@ -14,7 +14,7 @@ Lifetime = Annotated[float, Meta(ge=1, le=90 * 86_400, description='Seconds, or 
 
 
 class AlertExample(msgspec.Struct, frozen=True):
-    """A task or node that an alert is about. `task`: the id, if it is a task."""
+    """A task or node that an alert is about. For a task, `task` is its id."""
 
     name: str
     text: str
@@ -22,11 +22,12 @@ class AlertExample(msgspec.Struct, frozen=True):
 
 
 class AlertGroup(msgspec.Struct, frozen=True, kw_only=True):
-    """All problems with the same cause.
+    """All problems that have the same cause.
 
-    `rule`: a built-in rule such as failed, or your own rule.
-    `tenant`: null if it is about the mesh.
-    `count`: the number of tasks or nodes. `muted`: how many of them are silenced by name. `examples`: at most ten.
+    - `rule`: the name of a built-in rule, such as "failed", or of your own rule.
+    - `tenant`: null if the problem concerns the whole mesh.
+    - `count`, `muted`: the number of affected tasks or nodes, and how many of them are silenced by name.
+    - `examples`: up to ten of them.
     """
 
     id: str
@@ -40,8 +41,9 @@ class AlertGroup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Alert(AlertGroup, frozen=True, kw_only=True):
-    """A pending alert waits for more tasks with its cause. `ends_at`: when it was resolved, or when a manual alert
-    will be.
+    """A group of problems over time. It is pending while it waits for more tasks with the same cause, then firing.
+
+    `ends_at` is when it was resolved, or when a manual alert will expire.
     """
 
     state: Literal["pending", "firing", "resolved"]
@@ -53,8 +55,8 @@ class Alert(AlertGroup, frozen=True, kw_only=True):
 class AlertDelivery(msgspec.Struct, frozen=True, kw_only=True):
     """The last message about an alert to one receiver.
 
-    `since`, `state`, `count`: the alert's values at that time. `failures`: failed attempts in a row. `uncertain`: no
-    answer came, but the message may have arrived.
+    `since`, `state` and `count` are the alert's values when it was sent. `failures` counts consecutive failed attempts.
+    `uncertain` means that no response came, but the message may have arrived.
     """
 
     since: datetime
@@ -68,7 +70,7 @@ class AlertDelivery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AlertStatus(Alert, frozen=True, kw_only=True):
-    """An alert, and what was done about it. `deliveries`: by receiver."""
+    """An alert, and what was done about it. `deliveries` has the last message to each receiver, by name."""
 
     summary: str
     silenced: bool = False
@@ -77,7 +79,7 @@ class AlertStatus(Alert, frozen=True, kw_only=True):
 
 
 class NewAlert(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """`expires`: when it resolves automatically."""
+    """A request to raise a manual alert, which resolves itself after `expires`."""
 
     text: ShortText
     severity: Severity = "warning"
@@ -86,7 +88,7 @@ class NewAlert(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class NewSilence(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """Suppresses the alerts that match all given keys. `alert`: an id. `tasks`: a name, or a pattern with *."""
+    """A request to silence the alerts that match all given fields. `alert` is an id, `tasks` a name or pattern."""
 
     expires: Lifetime = 7200.0
     alert: ShortText | None = None
@@ -110,7 +112,7 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AlertSetup(msgspec.Struct, kw_only=True):
-    """`steward`: the name of the node that sends. `receivers`: name -> kind. `rules`: name -> its condition."""
+    """The kind of each receiver and the condition of each rule, by name. `steward` names the node that sends."""
 
     steward: str
     receivers: dict[str, str]
@@ -118,7 +120,7 @@ class AlertSetup(msgspec.Struct, kw_only=True):
 
 
 class ReceiverTest(msgspec.Struct, kw_only=True):
-    """`node`: the name of the node that sent the message. `error`: null if the receiver accepted it."""
+    """The result of a test message that `node` sent. `error` is null if the receiver accepted it."""
 
     receiver: str
     node: str

@@ -12,7 +12,10 @@ MAX_HISTORIES = 50
 
 
 class DrillResult(msgspec.Struct, kw_only=True):
-    """The result of a drill: a node read one slot back from the backup and compared `facts` facts with its own."""
+    """The result of a restore test: a node read one `slot` from its backup and compared it with its own data.
+
+    `facts` is the number of stored entries that were compared.
+    """
 
     at: str
     slot: str | None
@@ -21,7 +24,7 @@ class DrillResult(msgspec.Struct, kw_only=True):
 
 
 class BackupStatus(msgspec.Struct, kw_only=True):
-    """The backup of one node. `lag_s`: every change older than this is backed up. `last`: the newest object."""
+    """The backup of one node. Changes older than `lag_s` seconds are backed up. `last` names its newest object."""
 
     node: str
     url: str | None = None
@@ -32,18 +35,23 @@ class BackupStatus(msgspec.Struct, kw_only=True):
 
 
 class TaskHistory(msgspec.Struct, forbid_unknown_fields=True):
-    """`task`: its id; for a bulk submit, the id of the first task. `facts`: opaque."""
+    """The whole state of a task, encoded in `facts`. `task` is its id, or the first id of a bulk submit."""
 
     task: str
     facts: str
 
     @classmethod
     def from_bytes(cls, task: str, packed: bytes) -> Self:
+        """Wrap the compressed history of the task with this id, so that it can be sent as JSON."""
         return cls(task, base64.b64encode(packed).decode())
 
 
 class ImportRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """`plan`: change nothing. `check`: refuse a task as a submit would. `resume`: do not pause the tasks."""
+    """A request to create tasks from their histories.
+
+    With `plan`, nothing changes. With `check`, each task is validated as in a submit. Unfinished tasks arrive paused,
+    unless you set `resume`.
+    """
 
     histories: Annotated[list[TaskHistory], msgspec.Meta(max_length=MAX_HISTORIES)]
     plan: bool = False
@@ -52,7 +60,7 @@ class ImportRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ImportResult(msgspec.Struct):
-    """`exists`: the mesh has the task with all of this history. `differs`: it has another task of this name."""
+    """The outcome for one task. "exists": the mesh has all of this history. "differs": another task has its name."""
 
     task: str
     result: Literal["imported", "exists", "differs", "refused"]
@@ -60,6 +68,6 @@ class ImportResult(msgspec.Struct):
 
 
 class SettingsBackup(msgspec.Struct, forbid_unknown_fields=True):
-    """What all nodes of a mesh share, such as settings and access tokens: kind -> its records, opaque."""
+    """The data that all nodes share, such as settings and access tokens. `records` has each kind, encoded."""
 
     records: dict[str, str] = {}

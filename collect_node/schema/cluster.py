@@ -24,12 +24,16 @@ class Lock(msgspec.Struct, kw_only=True):
 
 
 class DrainProgress(msgspec.Struct, kw_only=True):
-    """How far a node has been emptied.
+    """How far a node has been emptied. A slot is one partition of the mesh's tasks.
 
-    `total`: slots that it holds a copy of. `slots`: slots that it still has to hand over. `copies`: copies
-    that other nodes do not fully have on disk yet. `running`: jobs that still run. `voting`: locks still
-    count the node as a voter. `waits_for`: names of dead nodes that should receive copies. `problem`: why the
-    drain cannot continue. `done`: the node can be stopped.
+    - `total`: the slots of which the node has a copy.
+    - `slots`: the slots that it still manages and must hand over.
+    - `copies`: its copies that other nodes do not have completely on disk yet.
+    - `running`: the jobs that still run on it.
+    - `voting`: it still counts towards the majority for locks.
+    - `waits_for`: the names of dead nodes that should receive copies.
+    - `problem`: why the drain cannot continue.
+    - `done`: the node can be stopped.
     """
 
     total: int = 0
@@ -45,10 +49,11 @@ class DrainProgress(msgspec.Struct, kw_only=True):
 class Node(msgspec.Struct, kw_only=True):
     """A member of the mesh.
 
-    `load`: `cpu` (0 to 1), `rss` (bytes), `running`, `queued`, `tasks_per_s`, `records_per_s`, `refused`
-    (connections and messages turned away) and `replica_lag_p99` (seconds until another node has a write on
-    disk). `slots`: slots that it stewards now. `weight`: its share of the slots, relative to other nodes.
-    `reason`: why it is not ready. `draining`: it is being emptied; `drain` says how far, if the node answered.
+    - `load`: `cpu` (0 to 1), `rss` (bytes), `running`, `queued`, `tasks_per_s`, `records_per_s`, `refused` (rejected
+      connections and messages) and `replica_lag_p99` (seconds until another node has a write on disk).
+    - `slots`, `weight`: how many partitions of the tasks it manages now, and its share relative to other nodes.
+    - `reason`: why it is not ready.
+    - `draining`, `drain`: whether it is being emptied, and its progress if the node answered.
     """
 
     id: str
@@ -72,9 +77,12 @@ class Node(msgspec.Struct, kw_only=True):
 
 
 class Concern(msgspec.Struct, kw_only=True):
-    """Something that needs an operator. `id`: stays the same while it lasts. `since`: when the answering node first saw
-    it. `effect`: what it means for the work. `remedy`: what to do. `failing`: tasks cannot continue because of it.
-    `tenant`: the owner of the tasks that it is about; null if it is about nodes.
+    """A problem that needs an operator. Its `id` stays the same while it lasts.
+
+    - `what`, `effect`, `remedy`: what is wrong, how it affects the work, and what to do.
+    - `since`: when the answering node first saw it.
+    - `failing`: some tasks cannot continue because of it.
+    - `tenant`: the owner of the affected tasks, or null if it is about nodes.
     """
 
     id: str
@@ -90,8 +98,9 @@ HealthState = Literal["good", "impaired", "failing"]
 
 
 class MeshHealth(msgspec.Struct, kw_only=True):
-    """The health of the mesh. `impaired`: work continues, but something needs an operator. `failing`: some tasks cannot
-    continue. `summary`: the same as a sentence.
+    """The health of the mesh, as a `state` and as a sentence in `summary`.
+
+    "impaired" means that work continues but needs an operator. "failing" means that some tasks cannot continue.
     """
 
     state: HealthState
@@ -100,7 +109,7 @@ class MeshHealth(msgspec.Struct, kw_only=True):
 
 
 class Diagnosis(msgspec.Struct, kw_only=True):
-    """One result of `collect doctor`. `check`: what was looked at, such as "clock"."""
+    """One result of `collect doctor`. `check` names the subject, such as "clock", and `what` is the finding."""
 
     check: str
     state: Literal["good", "warning", "problem"]
@@ -112,7 +121,7 @@ MAX_LAGGING_TASKS = 10
 
 
 class TaskLag(msgspec.Struct, kw_only=True, order=True):
-    """One of the ten scheduled tasks that are most overdue, or else have the oldest data. See the fields of a task."""
+    """A scheduled task that is among the ten furthest behind. `late_s` and `lag_s` are those of `Task`."""
 
     late_s: float
     lag_s: float
@@ -121,10 +130,11 @@ class TaskLag(msgspec.Struct, kw_only=True, order=True):
 
 
 class Cluster(msgspec.Struct, kw_only=True):
-    """The mesh as the answering node sees it. `warnings`: the concerns of its health, as sentences.
+    """The mesh as the answering `node` sees it.
 
-    `tasks`: how many are in each state. A scheduled task whose last run failed counts as `failed`.
-    `tenant`: your token's tenant. If it is set, all numbers cover only this tenant.
+    - `tasks`: the number of tasks in each state. A scheduled task whose last run failed counts as failed.
+    - `warnings`: the concerns of `health`, as sentences.
+    - `tenant`: the tenant of your token. If it is set, all numbers cover only this tenant.
     """
 
     id: str
@@ -159,15 +169,15 @@ class Health(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class MatchCount(msgspec.Struct, kw_only=True):
-    """How many tasks a request for all matching tasks applied to."""
+    """The result of an action on many tasks. `told` is the number of tasks that it applied to."""
 
     told: int
 
 
 class Event(msgspec.Struct, kw_only=True, frozen=True):
-    """Something that happened in the mesh. `id`: send it as Last-Event-ID to continue.
+    """Something that happened in the mesh. To resume a stream after it, send its `id` as Last-Event-ID.
 
-    `kind` "reset": events may be missing; fetch the current state again.
+    The `kind` "reset" means that events may have been missed, so read the current state again.
     """
 
     id: str
@@ -176,8 +186,10 @@ class Event(msgspec.Struct, kw_only=True, frozen=True):
 
 
 class SettingValue(msgspec.Struct, kw_only=True):
-    """`value`: as it was set, or the default. `revision`, `who`, `at`: describe the change; null if the key is not set.
-    `until`: when the change is undone. A key that ends with `.*` stands for many keys.
+    """A setting of the mesh, with its current `value`. A `key` that ends with `.*` stands for a family of keys.
+
+    `revision`, `who` and `at` describe the last change, and are null if the default applies. A temporary change is
+    undone at `until`.
     """
 
     key: str
@@ -191,7 +203,10 @@ class SettingValue(msgspec.Struct, kw_only=True):
 
 
 class NodeRevision(msgspec.Struct, kw_only=True):
-    """`revision`: null if the node does not answer. `in_step`: it has the same values as the node that was asked."""
+    """The revision of the settings on one node, or null if it does not answer.
+
+    `in_step` is true if it has the same values as the answering node.
+    """
 
     name: str
     revision: int | None
@@ -207,7 +222,10 @@ class SettingList(msgspec.Struct, kw_only=True):
 
 
 class SettingChange(msgspec.Struct, kw_only=True):
-    """Null stands for a key that is not set. `lost_to`: a revision made concurrently that overrode this change."""
+    """The change of one key. A value of null means that the key is not set.
+
+    If a concurrent revision overrode the change, `lost_to` names it.
+    """
 
     key: str
     before: Any
@@ -227,8 +245,11 @@ class SettingRevision(msgspec.Struct, kw_only=True):
 
 
 class ResourceUse(msgspec.Struct, kw_only=True):
-    """One limit, and how much of it is used. `setting`: the key that changes it. `node`: where it applies; null for the
-    whole mesh. `memory` is in bytes, `rate` in requests a second. `holders`: the clients that hold permits.
+    """One limit and its usage. Memory is in bytes, and a rate is in requests per second.
+
+    - `setting`: the key of the setting that changes the limit.
+    - `node`: the node on which it applies, or null for the whole mesh.
+    - `holders`: the clients that hold permits.
     """
 
     scope: Literal["node", "tenant", "task", "target"]
@@ -243,7 +264,7 @@ class ResourceUse(msgspec.Struct, kw_only=True):
 
 
 class Allocation(msgspec.Struct, kw_only=True):
-    """A client's permit. `expires_in`: seconds; 0 if the client holds no permit now."""
+    """A client's permit for a shared concurrency limit. It lasts `expires_in` seconds; 0 means that none is held."""
 
     key: str
     holder: str

@@ -15,8 +15,10 @@ QUARANTINED = "quarantined"
 
 
 class RecordCounts(msgspec.Struct):
-    """Numbers of records. `skipped`: dropped by a transform. `dead`: rejected, kept as dead letters. `dropped`: left
-    out by the source, by reason.
+    """What happened to the records of a run or shard.
+
+    `skipped` were dropped by a transform. `dead` were rejected and kept as dead letters. `dropped` counts, by reason,
+    those that the source left out.
     """
 
     read: int = 0
@@ -27,14 +29,14 @@ class RecordCounts(msgspec.Struct):
 
 
 class Anomaly(msgspec.Struct, frozen=True):
-    """What is unusual about a run. `cause`: the same words for all tasks. `text`: with the figures."""
+    """Something unusual about a run. `cause` is the same text for all tasks; `text` has this run's figures."""
 
     cause: str
     text: str
 
 
 class ForecastRange(msgspec.Struct, frozen=True):
-    """A prediction. Four out of five values fall between `low` and `high`."""
+    """A predicted value with its 80 % interval: four out of five values fall between `low` and `high`."""
 
     low: float
     expected: float
@@ -42,10 +44,11 @@ class ForecastRange(msgspec.Struct, frozen=True):
 
 
 class Forecast(msgspec.Struct, kw_only=True):
-    """What earlier runs predict for the current run, or else for the next.
+    """What earlier runs predict for the current run, or for the next one if none is running.
 
-    `records`: read from the source. `seconds`: its duration. `ends_in`: seconds from now; null if no run is planned.
-    `learning`: there are too few runs to find anomalies.
+    - `records`, `seconds`: how many records it reads from the source, and how long it takes.
+    - `ends_in`: seconds from now until it ends, or null if no run is planned.
+    - `learning`: there are too few runs yet to detect anomalies.
     """
 
     records: ForecastRange
@@ -55,9 +58,11 @@ class Forecast(msgspec.Struct, kw_only=True):
 
 
 class Run(msgspec.Struct, kw_only=True):
-    """One execution of a task. `shards`: how many are in which state. `progress`: 0 to 1. `rate`: records per
-    second. `new_fields`: for each stream, the fields that no earlier run has found, if the task has the transform
-    `schema`.
+    """One execution of a task.
+
+    - `shards`: the number of its shards in each state.
+    - `progress`, `rate`, `eta_s`: the share that is done (0 to 1), records per second, and estimated seconds left.
+    - `new_fields`: for each stream, the fields that no earlier run had. It needs the transform `schema`.
     """
 
     id: str
@@ -77,7 +82,7 @@ class Run(msgspec.Struct, kw_only=True):
 
 
 class PrunedRuns(msgspec.Struct):
-    """The runs that are no longer listed. `runs`: how many ended in which state. The sums cover the good runs."""
+    """Totals of the old runs that are no longer listed. `runs` counts them by state; the sums cover the good ones."""
 
     runs: dict[str, int]
     records: RecordCounts
@@ -85,11 +90,15 @@ class PrunedRuns(msgspec.Struct):
 
 
 class Task(msgspec.Struct, kw_only=True):
-    """A task and its latest run. `reason`: why it is in this state. `warnings`: what its owner should know.
+    """A task and its latest run.
 
-    `lag_s`: the age of a scheduled task's data, in seconds since its last good run began. `late_s`: seconds by which a
-    run is overdue. `last_run`, `last_error`: the state and error of the last run that has ended, even while the
-    next one is running. `dead_letters`: how many dead letters of any run still wait to be replayed or discarded.
+    - `state`, `reason`: its state, and an explanation of it. `TERMINAL` has the states in which a task has ended.
+    - `revision`: grows when the task is changed. Send it as If-Match to detect a concurrent change.
+    - `steward`: the id of the node that schedules it.
+    - `lag_s`: the age of a scheduled task's data, in seconds since its last good run began.
+    - `late_s`: the seconds by which a run is overdue.
+    - `last_run`, `last_error`: the state and error of the last run that has ended, even while the next one runs.
+    - `dead_letters`: the rejected records of all runs that still wait to be replayed or discarded.
     """
 
     id: str
@@ -129,10 +138,12 @@ def is_selected(task: Task, action: str, states: Collection[str]) -> bool:
 class SubmitPlan(msgspec.Struct, kw_only=True):
     """What a submit would do.
 
-    `does`: "create" a task, "run" the task that has this name, "nothing" if that task continues anyway, or "refuse" if
-    it has another spec; to change it, replace it. `task`: its id. `changes`: JSON pointer -> [value now, new value].
-    `runs_at`: when it runs first, null: at once. `ranges`: the missing parts of the range. `since`: where an
-    incremental run begins. `sinks`: where the records go.
+    - `does`: "create" a task, "run" the existing task of this name, "nothing" because that task continues anyway, or
+      "refuse" because it has another spec. To change a spec, replace the task.
+    - `task`, `changes`: the id of the existing task, and its current and new values by JSON pointer.
+    - `runs_at`: the time of the first run, or null for at once.
+    - `ranges`, `since`: the parts of the range that are missing, or the cursor at which an incremental run begins.
+    - `sinks`: where the records would go.
     """
 
     name: str | None
@@ -151,9 +162,10 @@ class SubmitPlan(msgspec.Struct, kw_only=True):
 
 
 class Shard(msgspec.Struct, kw_only=True):
-    """One part of a run, executed by one node. `position`: how far its sinks have committed.
+    """One part of a run, executed by one node.
 
-    `seconds`: what its last attempt has spent in the source, at the rate limit, in the transforms and in the sinks.
+    `position` is the checkpoint up to which its sinks have committed. `seconds` is the time that its last attempt has
+    spent in the source, at the rate limit, in the transforms and in the sinks.
     """
 
     id: str
@@ -171,8 +183,11 @@ class Shard(msgspec.Struct, kw_only=True):
 
 
 class ResultPage(msgspec.Struct, kw_only=True):
-    """One page of a list. `next`: the cursor of the next page, or null. `partial`: no node answered for the
-    slots in `missing`. `unsorted`: too many match, so only the first 2000 of each node were sorted.
+    """One page of a list.
+
+    - `next`: the cursor for the next page, or null on the last page.
+    - `partial`: items may be absent, because no node answered for the slots (partitions) in `missing`.
+    - `unsorted`: too many items match, so only the first 2000 of each node were sorted.
     """
 
     items: list[Any]
@@ -183,9 +198,7 @@ class ResultPage(msgspec.Struct, kw_only=True):
 
 
 class ProblemItem(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """One error in a request. `pointer`: a JSON pointer into the body. `value`: "***" for secrets.
-    `remedy`: what to do.
-    """
+    """One invalid field of a request. `pointer` is its JSON pointer in the body. A secret `value` is shown as "***"."""
 
     pointer: str
     message: str
@@ -195,7 +208,7 @@ class ProblemItem(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class Problem(msgspec.Struct, kw_only=True):
-    """An error (RFC 9457). `state_changed`: whether the failed request changed anything."""
+    """An error response (RFC 9457). `state_changed` is true if the failed request has changed something."""
 
     type: str
     title: str
@@ -214,8 +227,9 @@ class RejectedLine(msgspec.Struct, kw_only=True):
 
 
 class BulkSubmitResult(msgspec.Struct, kw_only=True):
-    """The result of a bulk submit. `ids`: in the order of the lines, null for refused ones. `durability`:
-    disks that hold the tasks.
+    """The result of a bulk submit.
+
+    `ids` has the id of each line's task, or null if it was refused. `durability` is the number of disks that hold them.
     """
 
     accepted: int
@@ -225,7 +239,7 @@ class BulkSubmitResult(msgspec.Struct, kw_only=True):
 
 
 class ErrorEntry(msgspec.Struct, kw_only=True):
-    """A failed attempt of a shard, or a group of equal dead letters. `count`: how often. `at`: the last time."""
+    """A failed attempt of a shard, or a group of equal dead letters. It occurred `count` times, last at `at`."""
 
     run: str
     shard: str
@@ -247,7 +261,7 @@ class LogEntry(msgspec.Struct):
 
 
 class FailureGroup(msgspec.Struct, kw_only=True):
-    """Tasks that failed for one cause. `cause`: with "…" where their errors differ. `tasks`: id -> name."""
+    """The `tasks` (names by id) that failed for one `cause`. Where their errors differ, the cause has "…"."""
 
     cause: str
     first_at: str
@@ -256,7 +270,7 @@ class FailureGroup(msgspec.Struct, kw_only=True):
 
 
 class FailureSummary(msgspec.Struct, kw_only=True):
-    """The causes of failures, the most common first. `more`: there were too many tasks to check them all."""
+    """The causes of failures, the most common first. `more` is true if there were too many tasks to check all."""
 
     groups: list[FailureGroup]
     more: bool = False
@@ -281,10 +295,10 @@ class DeadLetterItem(msgspec.Struct, kw_only=True):
 
 
 class Coverage(msgspec.Struct, kw_only=True):
-    """How much of a range has been collected, in values of the field. Ranges are half-open and sorted.
+    """Which values of the range's `field` have been collected, and the `cursor` of an incremental task.
 
-    `wanted`: the range of the task. `gaps`: the parts of it that are missing. `overlaps`: parts collected
-    more than once.
+    `wanted` is the task's range, `gaps` are its missing parts, and `overlaps` were collected more than once. All ranges
+    are sorted, include their start and exclude their end.
     """
 
     task: str
@@ -297,8 +311,10 @@ class Coverage(msgspec.Struct, kw_only=True):
 
 
 class TaskExplanation(msgspec.Struct, kw_only=True):
-    """Why a task does or does not progress. `reasons`: the most important first. `nodes`: the nodes that
-    cannot run it, and why. `errors`: one line for each cause.
+    """Why a task does or does not make progress.
+
+    `reasons` has the most important first. `nodes` says which nodes cannot run it, and why. `errors` has one line for
+    each cause.
     """
 
     task: str
@@ -309,10 +325,10 @@ class TaskExplanation(msgspec.Struct, kw_only=True):
 
 
 class Finding(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """One difference that a verification found.
+    """One inconsistency that `collect verify` found. If it was not `repaired`, `remedy` says what to do.
 
-    `kind`: log, archive, replica, content, part, manifest, records, coverage or store; "unchecked" if something
-    could not be read. `remedy`: what to do if it was not `repaired`.
+    `kind` is log, archive, replica, content, part, manifest, records, coverage or store, or "unchecked" if something
+    could not be read.
     """
 
     kind: str
@@ -327,7 +343,7 @@ class Finding(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class VerifySummary(msgspec.Struct, kw_only=True):
-    """How much a verification checked. `differences`: findings that were not repaired."""
+    """How much a verification checked. `differences` counts the findings that were not repaired."""
 
     nodes: int = 0
     envelopes: int = 0
@@ -365,10 +381,11 @@ class DeadLetterPage(ResultPage, kw_only=True):
 
 
 class DeletionReport(msgspec.Struct, kw_only=True):
-    """What retention or an erasure has deleted from one task, or from the `tasks` of one bulk submit.
+    """The numbers of items that retention or an erasure deleted from one task, or from the `tasks` of one bulk submit.
 
-    Without a task: `audit` entries of the tenant. `plan`: it was only counted.
-    `problem`: why some of it may still be there.
+    - `audit`: deleted entries of the tenant's audit log. Such a report has no task.
+    - `plan`: the items were only counted.
+    - `problem`: why some of them may still exist.
     """
 
     task: str | None = None
