@@ -4,18 +4,15 @@ This is SWIM with the Lifeguard extensions, written as a pure state machine: `Sw
 effects`. Time is a parameter and randomness a `random.Random`. The folder imports msgspec and the standard
 library; nothing in it waits or does I/O.
 
-    swim          the state machine: dispatches events, messages and timers
+    swim          the state machine: dispatches events, messages and timers; push-pull
     probe         pings one member per interval, directly and through helpers
     claims        applies claims about other members: alive, suspect, dead, left
     suspicion     how long a suspicion lasts
-    allowance     limits how often one member may accuse others
     boots         decides whether to believe that a member has restarted
     local_member  this node's own entry, and its answers to accusations
     contacts      looks for seeds, and for members that were declared dead
     broadcast     the queue of gossip that rides on other packets
-    sync          push-pull: sends the whole member list
-    health        how far this node may trust its own failure detector
-    core          state shared by the parts above
+    core          state shared by the parts above, and the local health of this node
     table         the member list, the probe order, random samples
     timers        what is due next
     member        one member, its metadata, and which of two claims is newer

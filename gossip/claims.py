@@ -6,12 +6,11 @@ One malicious member cannot remove another that answers:
   subject has time to refute.
 - A member has left if it says so itself, or if two others do.
 - A member has restarted if it says so itself (`gossip.boots`).
-- Nobody can start suspicions without limit (`gossip.allowance`).
+- Nobody can start suspicions without limit (`Allowances`).
 """
 
 import msgspec
 
-from gossip.allowance import Allowances
 from gossip.boots import Boots
 from gossip.codec import encode
 from gossip.contacts import Contacts
@@ -21,6 +20,36 @@ from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, MAX_JUMP, Member, State, decode_meta, precedes
 from gossip.messages import Alive, Dead, Departed, Record, Suspect
 from gossip.suspicion import Suspicion
+
+AT_ONCE = 8
+PER_INTERVAL = 4.0
+"""New suspicions per probe interval. A correct member starts one of its own; the rest is room for the suspicions that
+it relays.
+"""
+
+
+class Allowances:
+    """Limits how often a member may accuse others, so that a faulty one cannot disturb the mesh forever.
+
+    Each sender has a token bucket. It holds one suspicion for each live member, because a rack or half the
+    mesh may fail at once, and at least 8. It refills by 4 in each probe interval.
+    """
+
+    def __init__(self, probe_interval: float) -> None:
+        self._rate = PER_INTERVAL / probe_interval
+        self._spent: dict[NodeId, tuple[float, float]] = {}  # suspicions used up, and at what time
+
+    def take(self, sender: NodeId, live: int, now: float) -> bool:
+        """Returns True if this sender may start one more suspicion now."""
+        spent, at = self._spent.get(sender, (0.0, now))
+        spent = max(0.0, spent - (now - at) * self._rate) + 1
+        if spent > max(AT_ONCE, live):
+            return False
+        self._spent[sender] = spent, now
+        return True
+
+    def drop(self, sender: NodeId) -> None:
+        self._spent.pop(sender, None)
 
 
 class Claims:

@@ -7,7 +7,6 @@ from gossip.broadcast import Broadcasts
 from gossip.codec import encode, head, pack
 from gossip.config import SwimConfig
 from gossip.effects import Changed, Conflict, Effect, Send
-from gossip.health import Health
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, Member, State
 from gossip.messages import Dead, Message, Suspect
@@ -16,6 +15,46 @@ from gossip.timers import Timers
 
 PACKET_BYTES = 1400
 """Bytes of one gossip packet: memberlist's UDP budget, one Ethernet frame."""
+LAG_LIMIT = 0.5
+LAG_PERIOD = 5.0
+"""A node whose timers fire more than LAG_LIMIT seconds late for LAG_PERIOD seconds stops accusing others. It
+starts again after LAG_PERIOD seconds without such a delay.
+"""
+
+
+class Health:
+    """How far this node can trust its own failure detector: Lifeguard's local health, and how late its timers fire.
+
+    score: from 0 (healthy) to limit - 1. Probes get `score + 1` times the normal time.
+    """
+
+    def __init__(self, *, limit: int, spacing: float) -> None:
+        """spacing: seconds within which two late timers count as one stall."""
+        self.score = 0
+        self._limit = limit
+        self._spacing = spacing
+        self._last_lag = float("-inf")
+        self._lag_began = 0.0
+        self._lag_ended = float("-inf")
+
+    def apply(self, delta: int) -> None:
+        self.score = min(self._limit - 1, max(0, self.score + delta))
+
+    def lagged(self, seconds: float, now: float) -> None:
+        if now - self._last_lag > self._spacing:
+            self.apply(1)
+            self._last_lag = now
+        if seconds <= LAG_LIMIT:
+            return
+        began = now - seconds
+        if began - self._lag_ended > LAG_PERIOD:
+            self._lag_began = began
+        self._lag_ended = now
+
+    def accusing(self, now: float) -> bool:
+        """Returns True if this node may accuse members that do not answer."""
+        lagging = self._lag_ended - self._lag_began >= LAG_PERIOD
+        return not (lagging and now - self._lag_ended < LAG_PERIOD)
 
 
 class Core:

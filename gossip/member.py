@@ -8,6 +8,7 @@ import msgspec
 
 from gossip.errors import Malformed, MetaTooLarge
 from gossip.identity import Boot, NodeId
+from gossip.versions import OLDEST
 
 META_BYTES = 512
 """memberlist's limit for metadata: two Alive messages fit one packet of 1400 bytes."""
@@ -53,7 +54,7 @@ class Meta(msgspec.Struct, frozen=True):
     roles: tuple[str, ...] = ()
     machine: str = ""
     version: str = ""
-    protocol: int = 1
+    protocol: int = OLDEST
     plugins: str = ""
     ready: bool = False
     http: str = ""

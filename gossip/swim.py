@@ -6,10 +6,9 @@ from typing import assert_never
 
 import msgspec
 
-from gossip import sync
 from gossip.boots import Boots
 from gossip.claims import Claims
-from gossip.codec import Packet, unpack
+from gossip.codec import MAX_PACKET, Packet, encode, unpack
 from gossip.config import SwimConfig
 from gossip.contacts import Contacts
 from gossip.core import Core
@@ -56,6 +55,9 @@ timeouts were false without this rule, none with it.)
 """
 
 JUDGEMENTS = frozenset({"indirect", "verdict", "suspicion"})
+PART_BYTES = MAX_PACKET - 4096
+RECORD_BYTES = 420
+"""The most that a record takes besides its metadata: an id of 64 bytes, an address of 262, and numbers."""
 
 
 class Swim:
@@ -218,7 +220,7 @@ class Swim:
                 accused = self._records(sender, records, now)
                 if not answer:
                     return accused
-                sync.push(self._core, sender, address, answer=False, now=now)
+                _send_member_list(self._core, sender, address, answer=False, now=now)
             case Alive() | Suspect() | Dead() | Departed():
                 return self._claim(message, sender, now)
             case _:
@@ -337,14 +339,14 @@ class Swim:
         core, config = self._core, self._core.config
         core.timers.set(("sync", ""), now + config.sync_pause(core.table.live))
         for other in core.table.sample(1, lambda one: one.state is State.ALIVE):
-            sync.push(core, other.id, other.address, answer=True, now=now)
+            _send_member_list(core, other.id, other.address, answer=True, now=now)
 
     def _reconnect(self, now: float) -> None:
         core, pause = self._core, self._contacts.pause()
         core.timers.set(("reconnect", ""), now + pause * (0.75 + 0.5 * core.rng.random()))
         target = self._contacts.pick_dead()
         if target is not None:
-            sync.push(core, *target, answer=True, now=now)
+            _send_member_list(core, *target, answer=True, now=now)
 
     def _heal(self, now: float) -> None:
         core, dead = self._core, self._contacts.sample_dead()
@@ -356,7 +358,7 @@ class Swim:
     def _seek(self, contact: NodeId, now: float) -> None:
         address = self._contacts.seek(contact, now)
         if address is not None:
-            sync.push(self._core, contact, address, answer=True, now=now)
+            _send_member_list(self._core, contact, address, answer=True, now=now)
 
     def _leave(self, now: float) -> None:
         core = self._core
@@ -401,3 +403,34 @@ def _without_claims(message: Message) -> Message:
             return Sync(answer, [])
         case _:
             return message
+
+
+def _send_member_list(core: Core, to: NodeId, address: str, *, answer: bool, now: float) -> None:
+    """Send the member list to one node (push-pull), in parts that fit a packet.
+
+    Only the last part asks for the other node's list, so that node merges ours before it answers.
+    """
+    parts = _split_member_list(core, now)
+    for number, records in enumerate(parts, 1):
+        core.send(to, address, encode(Sync(answer and number == len(parts), records)))
+
+
+def _split_member_list(core: Core, now: float) -> list[list[Record]]:
+    parts: list[list[Record]] = [[]]
+    room = PART_BYTES
+    for member in core.table.members.values():
+        if member.id in core.forgotten:
+            continue
+        record = _build_record(member, core.table.metas[member.id], now)
+        size = len(record.meta) + RECORD_BYTES
+        if size > room:
+            parts.append([])
+            room = PART_BYTES
+        room -= size
+        parts[-1].append(record)
+    return parts
+
+
+def _build_record(member: Member, encoded_meta: bytes, now: float) -> Record:
+    age = 0 if member.state in LIVE else max(0, int(now - member.since))
+    return Record(member.id, member.boot, member.incarnation, member.state, member.address, encoded_meta, age)

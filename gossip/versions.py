@@ -23,14 +23,14 @@ Rules for changing a format that is sent or stored:
 7.  Rules 1 and 3 also hold on disk. Any other change raises `node.files.FORMAT` or the version in the file's
     header. An older program then refuses the file, says why and changes nothing.
 
-Protocol 1 is the first release. Protocol 2 added facts in pieces, summaries of old runs, and bundles between nodes.
+Protocol 2 is that of version 1.0.0. Protocol 1 was never published, and is not supported.
 """
 
 from collections.abc import Iterable
 from typing import Protocol
 
 PROTOCOL = 2
-OLDEST = 1
+OLDEST = 2
 
 
 class Speaker(Protocol):

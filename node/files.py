@@ -1,7 +1,7 @@
 """Locks and checks the node's data directory.
 
 One process at a time uses a data directory. Its file `format` names the layout (log, roster, keys) and the version
-that last wrote it. A directory without this file has format 1. A version that changes the layout so that older
+that last wrote it. A version that changes the layout so that older
 versions cannot read it must raise `FORMAT`. An older version then refuses the directory and changes nothing.
 A directory gets the new format when the whole mesh is upgraded, so a node can be downgraded until then.
 """
@@ -16,7 +16,8 @@ from pathlib import Path
 from state.storage.durable import replace_file
 
 FORMAT = 2
-"""Format 2 may hold the facts of protocol 2. An older version would lose the cursors in summaries of old runs."""
+OLDEST_FORMAT = 2
+"""The format of version 1.0.0, and of a directory without a `format` file."""
 FORMAT_FILE = "format"
 _FORMAT = re.compile(r"format = (?P<format>[1-9][0-9]{0,3})\nversion = (?P<version>[^\n]{1,40})\n")
 RESERVE = 32 << 20
@@ -30,7 +31,7 @@ class CannotStart(Exception):
 class DataDirectory:
     """The node's data directory, locked (flock) until this process ends.
 
-    Raises CannotStart if the directory cannot be written, another process uses it, or a later version wrote it.
+    Raises CannotStart if the directory cannot be written, another process uses it, or this version cannot read it.
     """
 
     def __init__(self, path: Path) -> None:
@@ -119,7 +120,7 @@ def require_format(folder: Path) -> int:
     """The directory's format. Raises CannotStart unless this version can read it."""
     path = folder / FORMAT_FILE
     if not path.exists():
-        return 1
+        return OLDEST_FORMAT
     match = _FORMAT.fullmatch(path.read_text(errors="replace"))
     if match is None:
         raise CannotStart(
@@ -132,4 +133,9 @@ def require_format(folder: Path) -> int:
             f"version reads formats up to {FORMAT}. Nothing was changed: start {match['version']} or later, or "
             "restore the backup from before the upgrade"
         )
-    return int(match["format"])
+    if match["version"] == "0.1.0":
+        raise CannotStart(
+            f"{folder} was last used by collect-node 0.1.0, which this version cannot read. Nothing was changed: "
+            "upgrade all nodes to 1.0.0 first"
+        )
+    return max(int(match["format"]), OLDEST_FORMAT)  # 1.0.0 writes `format = 1` until it has met its peers

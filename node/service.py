@@ -25,7 +25,7 @@ from node.config.setting import Setting
 from node.core.machine import Core
 from node.core.protocol.jobs import Job, Report
 from node.core.protocol.messages import NodeFacts
-from node.core.scheduling.run_counters import RunCounters
+from node.core.scheduling.results import RunCounters
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
 from node.execution.watchdog import MemoryLimits

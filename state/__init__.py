@@ -1,17 +1,14 @@
 """Stores what is known about tasks: one replicated ledger for each slot.
 
     facts        the facts of a ledger: keys, values and their encoding
-    envelope     the unit that is logged, sent and applied
+    envelope     the unit that is logged, sent and applied; splits lists into messages of a limited size
     document     one segment of a ledger as a CRDT document. Only this file imports pycrdt
     ledger       one slot's ledger: writes, applies and compacts facts
     index        finds the facts about a batch, a task or a run
     entries      the records that the index fills
     merge        computes the state of a task from all its facts
-    erased       takes the records of erased dead letters out of facts
     coverage     arithmetic of ranges: gaps and overlaps
-    portions     splits a list into messages of a limited size
     summaries    decides which facts of old runs a summary replaces
-    pieces       carries a fact that is too large for one envelope
     snapshot     what is left of a ledger after compaction
     replay       rebuilds the ledgers from the log at start
     replication  keeps the replicas of a slot equal

@@ -3,7 +3,8 @@
 Replicas store and relay the bytes exactly as the author encoded them, so any replica can resend any envelope.
 """
 
-from typing import NewType
+from collections.abc import Callable, Iterable, Iterator
+from typing import NewType, TypeVar
 
 import msgspec
 
@@ -20,6 +21,7 @@ MAX_BOOT = (1 << 31) - 1
 
 Writer = NewType("Writer", str)
 """An author of facts: one boot of one node, `<node id>.<boot>`."""
+T = TypeVar("T")
 
 
 def writer_of(node: NodeId, boot: Boot) -> Writer:
@@ -87,3 +89,18 @@ def decode(data: bytes) -> Envelope:
             f"slot {envelope.slot}, segment {envelope.segment.number}, sequence {envelope.seq}: out of bounds"
         )
     return envelope
+
+
+def chunk_by_size(items: Iterable[T], size_of: Callable[[T], int], max_bytes: int) -> Iterator[list[T]]:
+    """Split the items, in order, into lists of at most `max_bytes`. A larger item gets a list of its own."""
+    chunk: list[T] = []
+    size = 0
+    for item in items:
+        length = size_of(item)
+        if chunk and size + length > max_bytes:
+            yield chunk
+            chunk, size = [], 0
+        chunk.append(item)
+        size += length
+    if chunk:
+        yield chunk

@@ -18,10 +18,12 @@ MessagePack array of the struct named next to the key. New fields are added at t
 """
 
 import builtins
-from collections.abc import Callable
-from typing import Annotated, Any
+import zlib
+from collections.abc import Callable, Iterator
+from typing import Annotated, Any, TypeVar
 
 import msgspec
+import xxhash
 
 from sharding.ownership import Token, Whole
 from state.envelope import Writer
@@ -45,10 +47,13 @@ STAGES = ("source", "rate limit", "transforms", "sinks")
 Spent = tuple[Number, ...]
 """Milliseconds that the last attempt of a shard has spent in each of the `STAGES`."""
 
-MAX_RUN_NAME = 40
 
 LOST = b'{"sink":[{"plugin":"lost"}],"source":{"plugin":"lost"}}'
 """Replaces a spec that its author has overwritten with something else. A run of it fails."""
+LARGEST_FACT = 900 << 10
+"""The size of the largest fact that fits into an envelope, in bytes."""
+PIECE = 200 << 10
+LARGEST_WHOLE = 64 << 20
 
 
 class Fact(msgspec.Struct, frozen=True, array_like=True):
@@ -362,7 +367,7 @@ class Summary(Fact, frozen=True, array_like=True):
 
 
 class Piece(Fact, frozen=True, array_like=True):
-    """One of `count` pieces of another fact; see `state.pieces`."""
+    """One of `count` pieces of another fact; see `split_into_pieces`."""
 
     count: Whole
     data: bytes
@@ -427,3 +432,43 @@ def author_in(key: str) -> Writer | None:
     parts = key.split("|")
     at = _WRITER_AT.get(parts[0])
     return Writer(parts[at]) if at is not None and len(parts) > at else None
+
+
+SplitFact = TypeVar("SplitFact", bound=Fact)
+
+
+def split_into_pieces(key: str, fact: Fact) -> Iterator[tuple[str, Piece]]:
+    """Compress a fact that may be too large for an envelope, and yield its pieces with their keys.
+
+    A key ends with a hash of the whole fact and the number of the piece, so pieces of different facts never mix.
+    """
+    data = zlib.compress(encode(fact), 1)
+    name, starts = xxhash.xxh3_64_hexdigest(data), range(0, len(data), PIECE)
+    for number, start in enumerate(starts):
+        yield key_of(key, name, number), Piece(len(starts), data[start : start + PIECE])
+
+
+def build_plan_facts(plan: Plan, *place: object) -> list[tuple[str, Fact]]:
+    """Return the keys and facts that record a plan. `place`: batch, index, run and writer."""
+    if len(encode(plan)) <= LARGEST_FACT:
+        return [(key_of("p", *place), plan)]
+    return list(split_into_pieces(key_of("z", *place), plan))
+
+
+def assemble_pieces(
+    waiting: dict[str, dict[int, bytes]], key: str, piece: Piece, kind: type[SplitFact]
+) -> SplitFact | None:
+    """Add a piece to `waiting`, and return the whole fact once it is complete. Raises ValueError, DecodeError."""
+    name, _, number = key.rpartition("|")
+    received = waiting.setdefault(name, {})
+    received[int(number)] = piece.data
+    if len(received) < piece.count:
+        return None
+    del waiting[name]
+    try:
+        data = zlib.decompressobj().decompress(
+            b"".join(received[at] for at in sorted(received)), LARGEST_WHOLE
+        )
+    except zlib.error as error:
+        raise ValueError(f"damaged pieces: {error}") from None
+    return msgspec.msgpack.decode(data, type=kind)

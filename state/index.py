@@ -21,9 +21,9 @@ from state.facts import (
     StewardClaim,
     Summary,
     Wish,
+    assemble_pieces,
 )
 from state.merge import better_end
-from state.pieces import assembled
 
 UNREADABLE = (msgspec.DecodeError, ValueError, IndexError, OverflowError, RecursionError)
 """Errors that a malformed key or value can raise. No correct node writes such a fact, and it is skipped."""
@@ -100,7 +100,7 @@ class Index:
         if task.summaries and summaries.replaced(task.summaries, kind, name, author):
             return
         if isinstance(fact, Piece) and kind == "s":
-            if summary := assembled(self.pieces, "|".join(parts), fact, Summary):
+            if summary := assemble_pieces(self.pieces, "|".join(parts), fact, Summary):
                 summaries.add(task, summary)
         elif isinstance(fact, Cleared) and fact.erased:
             task.erased |= set(fact.ids)
@@ -119,7 +119,7 @@ class Index:
         elif isinstance(fact, Plan):
             run.plans[author] = fact
         elif isinstance(fact, Piece):
-            if plan := assembled(self.pieces, "|".join(parts), fact, Plan):
+            if plan := assemble_pieces(self.pieces, "|".join(parts), fact, Plan):
                 run.plans[author] = plan
         elif isinstance(fact, Progress):
             run.live[author] = fact

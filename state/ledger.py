@@ -7,18 +7,19 @@ are gone.
 
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
 import xxhash
+from msgspec.structs import replace
 
 from sharding.ownership import Token
 from state import facts as model
 from state.document import MAX_KEYS, Document, Item, Malformed, Shape, inspect
 from state.entries import Batch
-from state.envelope import VERSION, BadEnvelope, Envelope, SegmentId, Writer
-from state.erased import without_erased
+from state.envelope import VERSION, BadEnvelope, Envelope, SegmentId, Writer, chunk_by_size
+from state.facts import Letters
 from state.index import UNREADABLE, Index, specs_in
-from state.portions import in_portions
 from state.snapshot import OVERWRITTEN, Base, Kept, batch_of
 from state.snapshot import VERSION as BASE_VERSION
 
@@ -116,7 +117,7 @@ class Ledger:
         produced = [
             self._commit(author, segment, dict(portion))
             for segment, content in written.items()
-            for portion in in_portions(content, lambda item: len(item[1]) + _KEY_BYTES, CHUNK_BYTES)
+            for portion in chunk_by_size(content, lambda item: len(item[1]) + _KEY_BYTES, CHUNK_BYTES)
         ]
         self._late.update((key, self.heads[author]) for key, _ in changes if key[0] == "b")
         return produced, changes
@@ -274,7 +275,7 @@ class Ledger:
             if pruned and batch_of(key) in pruned and self._index.replaced(key):
                 continue
             letters = erased.get(batch_of(key)) if key[:1] in "lw" else None
-            yield key, without_erased(key, value, letters) if letters else value
+            yield key, remove_erased_records(key, value, letters) if letters else value
 
     def _stored(self) -> Iterable[tuple[str, bytes]]:
         for key, value in self._kept.items():
@@ -452,3 +453,29 @@ class Ledger:
     def claim(self) -> Token:
         """The largest claim to be this slot's steward. `(0, "", 0)` if there is none."""
         return self._index.claim
+
+
+def remove_erased_records(key: str, value: bytes, erased: AbstractSet[tuple[int, str]]) -> bytes:
+    """Remove erased records from encoded dead letters, or from a request to replay them.
+
+    No node may change another node's fact. So an erasure is a fact of its own, and each replica empties the dead
+    letters when it compacts. Replicas stay comparable, because their digests cover envelopes, not values.
+    `erased`: (task index, dead letter id).
+    """
+    try:
+        fact = model.decode(key, value)
+        if isinstance(fact, Letters):
+            index = int(key.split("|")[2])
+            fact.letters[:] = [
+                replace(letter, record=None, reason="", position=None)
+                if (index, letter.id) in erased
+                else letter
+                for letter in fact.letters
+            ]
+        else:
+            for letter in fact.arguments.get("letters", ()):
+                if (fact.indices[0], letter["id"]) in erased:
+                    letter["record"] = None
+    except (*UNREADABLE, KeyError, TypeError):
+        return value
+    return model.encode(fact)

@@ -23,8 +23,8 @@ from tests.scenarios.load import Load
 from tests.scenarios.mesh import Mesh, Node, Place, cluster, finished, submit, until
 from tests.wheel import SOURCE, run
 
-UNTAGGED = "77ea45dd"
-"""Version 0.1.0."""
+UNTAGGED = "06fa49cc"
+"""Version 1.0.0."""
 VERSION = tomllib.loads((SOURCE / "pyproject.toml").read_text())["project"]["version"]
 GROWING = {
     "name": "growing", "mode": "incremental", "incremental": {"field": "n"},

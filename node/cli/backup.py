@@ -295,10 +295,10 @@ def _chosen(
 async def _send(
     client: Client, found: Sequence[Found], *, plan: bool = False, resume: bool = False
 ) -> list[ImportResult]:
-    from state.portions import in_portions
+    from state.envelope import chunk_by_size
 
     answers, room = [], 256 << 10
-    for some in in_portions(found, lambda one: len(one.history.facts) + 2 * room // MAX_HISTORIES, room):
+    for some in chunk_by_size(found, lambda one: len(one.history.facts) + 2 * room // MAX_HISTORIES, room):
         answers += await client.import_tasks(
             ImportRequest([one.history for one in some], plan=plan, resume=resume)
         )

@@ -19,7 +19,7 @@ from node.cli.failures import FAILED, OK, USAGE, Failure, problem_text, refusal_
 from node.cli.output import Format, table
 from node.cli.session import DEFAULT, Endpoint, Flag, Ids, Many, Output, call, confirm, exit_code, seconds_of
 from node.cli.show import Ending, emit_tasks, task_line
-from state.portions import in_portions
+from state.envelope import chunk_by_size
 
 CONFLICT = 409
 """The status of a refusal that is due to the state of the task."""
@@ -255,7 +255,7 @@ def _portions(arguments: dict[str, Any]) -> Iterator[dict[str, Any]]:
     if letters is None:
         yield arguments
         return
-    for some in in_portions(letters, lambda letter: len(msgspec.json.encode(letter)), REPLAY):
+    for some in chunk_by_size(letters, lambda letter: len(msgspec.json.encode(letter)), REPLAY):
         yield {**arguments, "letters": some}
 
 

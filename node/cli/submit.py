@@ -18,7 +18,7 @@ from node.cli.session import DEFAULT, Endpoint, Flag, Output, call, confirm, exi
 from node.cli.show import emit_tasks
 from node.cli.spec_files import read_specs
 from node.cli.watch import follow
-from state.portions import in_portions
+from state.envelope import chunk_by_size
 
 LINES, BYTES = 5000, 8 << 20
 """The most lines and bytes in one bulk request."""
@@ -172,7 +172,7 @@ def _chunks(path: Path) -> Iterator[tuple[int, list[bytes]]]:
 def _cut(file: Iterable[bytes]) -> Iterator[tuple[int, list[bytes]]]:
     first = 0
     lines = (raw.rstrip(b"\r\n") for raw in file)
-    for some in in_portions(lines, lambda line: max(len(line), BYTES // LINES), BYTES):
+    for some in chunk_by_size(lines, lambda line: max(len(line), BYTES // LINES), BYTES):
         yield first, some
         first += len(some)
 

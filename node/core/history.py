@@ -17,10 +17,10 @@ from node.spec.effective import check, effective
 from sharding.ids import TaskId
 from sharding.ownership import NO_TOKEN
 from state import facts as model
-from state import merge, pieces
+from state import merge
 from state.entries import RunFacts
 from state.envelope import Writer
-from state.facts import Fact, Finished, Part, Progress
+from state.facts import Fact, Finished, Part, Progress, build_plan_facts, split_into_pieces
 from state.ledger import Ledger
 from state.snapshot import Kept, batch_of
 from state.summaries import EVERY_WRITER, is_past
@@ -104,7 +104,7 @@ class History:
         for index, task in self.entry.tasks.items():
             for summary in task.summaries:
                 key = model.key_of("s", self.id.batch, index, summary.name, writer)
-                yield from ((self.id.batch, *piece) for piece in pieces.split(key, summary))
+                yield from ((self.id.batch, *piece) for piece in split_into_pieces(key, summary))
             for name, run in task.runs.items():
                 yield from self._run(run, index, name, writer)
 
@@ -112,7 +112,7 @@ class History:
         if known := merge.run_fact(run.facts):
             yield self._fact(_without_token(known), "r", *place)
         if plan := merge.plan_of(run):
-            for key, fact in pieces.of_plan(_without_token(plan), self.id.batch, *place):
+            for key, fact in build_plan_facts(_without_token(plan), self.id.batch, *place):
                 yield self.id.batch, key, fact
         if running := merge.live_shards(run):
             yield self._fact(

@@ -132,8 +132,10 @@ class TaskReader:
         return {"plan": "being planned", "wait": "being planned", "publish": "being published"}.get(run.phase)
 
     def _last_reason(self) -> str | None:
+        if not self._last_end():
+            return None
         state, reason = self._last()
-        return f"last run {state}" + (f": {reason}" if reason else "") if self._last_end() else None
+        return f"last run {state}: {reason}" if reason else f"last run {state}"
 
     def _last(self) -> tuple[str, str | None]:
         ended = self._last_end()
@@ -201,28 +203,24 @@ class TaskReader:
         if name == FIRST_RUN and self.id.place in self.entry.done:
             return self._first_packed()
         shards = self._shards(name)
-        live, known, totals = shards.live, shards.fact, shards.totals()
-        ended = known is not None and known.state in merge.TERMINAL
-        state = (
-            known.state
-            if known is not None and ended
-            else "running"
-            if live is not None or known is not None
-            else "pending"
-        )
-        started_ms = live.started_ms if live is not None else known.started_ms if known is not None else 0
-        progress = 1.0 if state in ("succeeded", "partial") else shards.progress()
-        if known is not None and ended:
-            seconds = (known.finished_ms - started_ms) / 1000
+        live, fact, totals = shards.live, shards.fact, shards.totals()
+        begun = live or fact
+        started_ms = begun.started_ms if begun else 0
+        if fact is not None and fact.state in merge.TERMINAL:
+            state, error, finished_at = fact.state, fact.error, instant(fact.finished_ms)
+            seconds = (fact.finished_ms - started_ms) / 1000
             rate = totals.read / seconds if seconds > 0 and totals.read else None
+        elif live is not None:
+            state, error, finished_at, rate = "running", live.error, None, live.pace.rate(self.wall_ms)
         else:
-            rate = live.pace.rate(self.wall_ms) if live is not None else None
+            state, error, finished_at, rate = "running" if fact else "pending", "", None, None
+        progress = 1.0 if state in ("succeeded", "partial") else shards.progress()
         return Run(
             id=name,
             state=state,
-            scheduled_at=instant(known.scheduled_ms if known is not None else started_ms),
+            scheduled_at=instant(fact.scheduled_ms if fact else started_ms),
             started_at=instant(started_ms) if started_ms else None,
-            finished_at=instant(known.finished_ms) if known is not None and ended else None,
+            finished_at=finished_at,
             shards=shards.states(),
             records=records_of(totals),
             bytes=totals.bytes,
@@ -230,11 +228,7 @@ class TaskReader:
             rate=None if rate is None else round(rate, 1),
             eta_s=time_left(progress, totals.read, rate) if state == "running" else None,
             new_fields=totals.fields,
-            error=(known.error or None)
-            if known is not None and ended
-            else (live.error or None)
-            if live is not None
-            else None,
+            error=error or None,
         )
 
     def _shards(self, name: str) -> ShardReader:
@@ -375,16 +369,10 @@ class TaskReader:
         section = spec.range
         wanted = [section.from_, section.to] if section is not None else None
         missing = ranges.gaps([(wanted[0], wanted[1])], covered, ordering.to_sort_key) if wanted else []
-        field = (
-            section.field
-            if section is not None
-            else spec.incremental.field
-            if spec.incremental is not None
-            else None
-        )
+        selection = section or spec.incremental
         return Coverage(
             task=str(self.id),
-            field=field,
+            field=selection.field if selection else None,
             wanted=wanted,
             covered=[list(part) for part in ranges.joined(covered, ordering.to_sort_key)],
             gaps=[list(part) for part in missing],

@@ -14,10 +14,9 @@ from sharding.ids import TaskId, batch_name, ids_in
 from sharding.slots import GROUP_LINES, SLOTS, group_digest, slot_in, slot_of, task_digest
 from state import facts as model
 from state.entries import Batch, TaskFacts
-from state.envelope import Writer
+from state.envelope import Writer, chunk_by_size
 from state.facts import Cleared, Fact, Part, Wish
 from state.ledger import CHUNK_BYTES, Ledger
-from state.portions import in_portions
 
 FactOf = tuple[str | None, str, Fact]
 
@@ -68,7 +67,7 @@ def submit_facts(
     """The facts that create the group's tasks."""
     facts: list[FactOf] = []
     start = 0
-    for specs in in_portions(submission.specs, len, CHUNK_BYTES):
+    for specs in chunk_by_size(submission.specs, len, CHUNK_BYTES):
         part = Part(
             tenant=tenant,
             key=key,
@@ -119,7 +118,7 @@ def erase_letters(
             model.key_of("x", task.batch, task.place, run, writer, f"{key}-{number}"),
             Cleared(chunk, erased=True),
         )
-        for number, chunk in enumerate(in_portions(sorted(ids), len, CHUNK_BYTES))
+        for number, chunk in enumerate(chunk_by_size(sorted(ids), len, CHUNK_BYTES))
     ]
 
 

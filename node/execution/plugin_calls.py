@@ -15,7 +15,7 @@ from node.calls import Ask, Call, R, decode_call
 from node.core.protocol.jobs import DeadLetter, JobKey
 from node.problems import Refused
 from sharding.ownership import Token
-from state.portions import in_portions
+from state.envelope import chunk_by_size
 
 MAX_CACHE_BYTES = 3 << 20
 """Maximum bytes of one value, and of all values in one request. Twice this still fits in a message between nodes."""
@@ -152,7 +152,7 @@ class TenantCache(msgspec.Struct, frozen=True):
         self, kind: str, entries: Mapping[str, bytes], *, ttl: float, durable: bool = False
     ) -> None:
         fitting = [entry for entry in entries.items() if len(entry[1]) <= MAX_CACHE_BYTES]
-        for chunk in in_portions(fitting, lambda entry: len(entry[1]), MAX_CACHE_BYTES):
+        for chunk in chunk_by_size(fitting, lambda entry: len(entry[1]), MAX_CACHE_BYTES):
             await self._send(WriteCache(self.tenant, kind, durable, dict(chunk), ttl), durable=durable)
 
     async def _send(self, call: Call[R], *, durable: bool) -> R | None:

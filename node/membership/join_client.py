@@ -33,8 +33,7 @@ from node.security.join_tokens import OneTimeToken
 from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, Pair, load_keys, store_cluster_key, unpack_cluster_key
 from node.security.roster import ROSTER_FILE, Entry, Roster
-from node.transport.backoff import Backoff
-from node.transport.base import SyncContext, SyncSocket
+from node.transport.base import Backoff, SyncContext, SyncSocket
 
 HANDSHAKE_FAILURES = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH,

@@ -33,7 +33,7 @@ from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
 from node.security.roster import BUCKETS, BadRoster, Entry, Roster, bucket
 from node.security.shared_records import Commons, R
-from state.portions import in_portions
+from state.envelope import chunk_by_size
 
 PIECE = 48 * 1024
 """Bytes of entries or token records in one message. The largest token record has 15 kB."""
@@ -238,7 +238,7 @@ def record_news(commons: Commons[R], records: Sequence[R]) -> list[bytes]:
 
 def _pieces(items: Sequence[T]) -> Iterator[list[T]]:
     """Split items into lists that fit into one message each."""
-    return in_portions(items, lambda item: len(_encode(item)), PIECE)
+    return chunk_by_size(items, lambda item: len(_encode(item)), PIECE)
 
 
 class Spread:

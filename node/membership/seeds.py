@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Protocol
 from structlog import get_logger
 
 from node.address import BadAddress, join, shifted, split
-from node.transport.backoff import Backoff
+from node.transport.base import Backoff
 
 if TYPE_CHECKING:
     from dns.asyncresolver import Resolver

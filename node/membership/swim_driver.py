@@ -334,7 +334,8 @@ class SwimDriver:
 
     def _send_roster(self, to: NodeId, payload: bytes) -> None:
         member, entry = self._swim.members.get(to), self._roster.entry(to)
-        address = member.address if member else entry.gossip if entry else ""
+        listed_address = entry.gossip if entry else ""
+        address = member.address if member else listed_address
         if address:
             self._send(to, address, ROSTER + payload)
 

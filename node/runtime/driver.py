@@ -21,8 +21,7 @@ from node.runtime.handoff import SlotTransfer
 from node.runtime.promises import LeaseFile
 from node.runtime.storage import Storage
 from node.transport.base import TooLarge
-from state.envelope import Writer
-from state.portions import in_portions
+from state.envelope import Writer, chunk_by_size
 from state.replay import Behind
 from state.replication.messages import Append, Resend, Send, SendBase, Settled
 from state.snapshot import BadBase
@@ -289,7 +288,7 @@ class CoreDriver:
         """The envelopes at these places, in messages of at most RESEND_MESSAGE, about RESEND_BYTES in all."""
         found = list(self._undamaged(places))
         cut = sum(map(len, found)) >= RESEND_BYTES
-        portions = list(in_portions(found, len, RESEND_MESSAGE))
+        portions = list(chunk_by_size(found, len, RESEND_MESSAGE))
         return [messages.Envelopes(one, more=cut and one is portions[-1]) for one in portions]
 
     def _undamaged(self, places: list[Location]) -> Iterator[bytes]:

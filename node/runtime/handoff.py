@@ -18,7 +18,7 @@ from node.core.protocol import messages
 from node.runtime.compaction import Compactor
 from sharding.slots import valid
 from state import snapshot as bases
-from state.portions import in_portions
+from state.envelope import chunk_by_size
 from state.snapshot import Base
 from state.storage.archive import Rotten, Row, merged, unpacked
 
@@ -112,7 +112,7 @@ class SlotTransfer:
         intact = (
             (name, encoded(row)) for name, row in rows if row is not None
         )  # a damaged row is being repaired
-        for portion in in_portions(intact, lambda row: len(row[1]), PIECE):
+        for portion in chunk_by_size(intact, lambda row: len(row[1]), PIECE):
             yield messages.Archived(slot, serial, portion)
         for at in range(0, len(data), PIECE):
             yield messages.BasePiece(slot, serial, at, len(data), data[at : at + PIECE])

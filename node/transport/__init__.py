@@ -1,10 +1,8 @@
 """Carries messages between nodes over authenticated and encrypted connections.
 
-    base.py      `Transport`, the contract of every plane; how a receiving socket is read on an asyncio loop
+    base.py      `Transport`, the contract of every plane; how a socket is read on an asyncio loop; `Backoff`
     plane.py     a plane over ZeroMQ with CURVE
-    memory.py    a plane within one process, for tests
     gate.py      decides which keys may connect; checks at startup that outsiders are refused
-    backoff.py   decides when to retry something that failed
 
 Theory of operation. A *plane* carries whole messages between members. It has two ROUTER sockets: one binds and only
 receives, the other connects and only sends. So each direction between two nodes has its own connection, and ZAP has

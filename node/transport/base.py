@@ -9,9 +9,10 @@ message. If it stops earlier, at its budget or after an exception, it schedules 
 """
 
 import asyncio
+import random
 import time
-from collections.abc import Callable
-from typing import Protocol, TypeAlias
+from collections.abc import Callable, Hashable
+from typing import Generic, Protocol, TypeAlias, TypeVar
 
 import zmq
 
@@ -34,6 +35,7 @@ SLICE = 0.004
 """Seconds of reading in one turn of the loop. A message takes 5 us, or milliseconds if it has envelopes."""
 Deliver = Callable[[bytes, zmq.Frame], None]
 """(routing id, payload frame)"""
+Key = TypeVar("Key", bound=Hashable)
 
 
 class CannotBind(Exception):
@@ -141,3 +143,33 @@ class Inlet:
     def _skip(self) -> None:
         while self._socket.getsockopt(zmq.RCVMORE):
             self._socket.recv(zmq.NOBLOCK)
+
+
+class Backoff(Generic[Key]):
+    """Delays double from `first` to `limit` seconds. Each is shortened by up to a half at random.
+
+    Remembers at most `cap` keys. It forgets the key whose last failure is oldest.
+    """
+
+    def __init__(self, *, first: float, limit: float, rng: random.Random, cap: int = 4096) -> None:
+        self._first = first
+        self._limit = limit
+        self._rng = rng
+        self._cap = cap
+        self._waits: dict[Key, tuple[float, float]] = {}  # delay, until
+
+    def ready(self, key: Key, now: float) -> bool:
+        """Whether to try now. True for a key that has not failed."""
+        return now >= self._waits.get(key, (0.0, now))[1]
+
+    def failed(self, key: Key, now: float) -> float:
+        """Record a failure. Returns the seconds until the next attempt."""
+        delay = min(self._limit, self._waits.pop(key, (self._first / 2, 0.0))[0] * 2)
+        pause = delay * self._rng.uniform(0.5, 1.0)
+        if len(self._waits) >= self._cap:
+            del self._waits[next(iter(self._waits))]
+        self._waits[key] = (delay, now + pause)
+        return pause
+
+    def succeeded(self, key: Key) -> None:
+        self._waits.pop(key, None)

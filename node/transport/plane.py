@@ -28,10 +28,10 @@ from gossip.identity import NodeId
 from node.address import BadAddress, split
 from node.security.keys import NodeKeys, Pair
 from node.security.roster import Roster
-from node.transport.backoff import Backoff
 from node.transport.base import (
     CONTROL_HWM,
     CONTROL_MESSAGE,
+    Backoff,
     CannotBind,
     Inlet,
     OnMessage,

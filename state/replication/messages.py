@@ -5,6 +5,7 @@ from typing import ClassVar
 import msgspec
 
 from gossip.identity import NodeId
+from gossip.versions import OLDEST
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -12,7 +13,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
     not get it.
     """
 
-    since: ClassVar[int] = 1
+    since: ClassVar[int] = OLDEST
 
 
 class Envelopes(Message, frozen=True, array_like=True):

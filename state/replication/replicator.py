@@ -24,10 +24,9 @@ from gossip.identity import NodeId
 from sharding.placement import Placement
 from sharding.slots import valid
 from state import envelope as envelopes
-from state.envelope import BadEnvelope, Envelope, Writer
+from state.envelope import BadEnvelope, Envelope, Writer, chunk_by_size
 from state.facts import Fact, author_in
 from state.ledger import Change, Gap, Ledger
-from state.portions import in_portions
 from state.replication import antientropy, messages
 from state.replication.antientropy import Overlap, SyncSchedule
 from state.replication.messages import Append, Effect, Resend, Send, SendBase, Settled
@@ -256,7 +255,7 @@ class Replicator:
             self._effects.append(Append(self._batch, self._pending))
             self._pending, self._waiting = [], []
         for peer, items in self._outbox.items():
-            for chunk in in_portions(items, len, MESSAGE_BYTES):
+            for chunk in chunk_by_size(items, len, MESSAGE_BYTES):
                 self._effects.append(Send(peer, messages.Envelopes(chunk)))
         self._outbox.clear()
         effects, self._effects = self._effects, []

@@ -28,7 +28,7 @@ EVERY = {"/metrics": 15, "/metrics/tasks": 60}
 TIMED = """
 import sys
 from time import thread_time
-from node.core.scheduling.run_counters import RunCounters
+from node.core.scheduling.results import RunCounters
 from node.execution.plugin_context import Tally
 from node.services.throughput import ThroughputService
 

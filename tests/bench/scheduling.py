@@ -99,7 +99,7 @@ def main() -> None:
     starts(f"spread {DEADLINE} s by predictions", DEADLINE)
     for plugin, shards in (("solo", 1), ("many", 4)):
         for name, slowness in SLOWNESS.items():
-            with mock.patch("node.core.scheduling.speeds.Speeds.add"):
+            with mock.patch("node.core.scheduling.timing.Speeds.add"):
                 plain = placement(plugin, slowness)
             learned = placement(plugin, slowness)
             print(

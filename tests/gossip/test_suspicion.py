@@ -4,8 +4,8 @@ import pytest
 
 from gossip.broadcast import Broadcasts
 from gossip.config import SwimConfig
+from gossip.core import Health
 from gossip.errors import BadConfig
-from gossip.health import Health
 from gossip.identity import NodeId
 from gossip.suspicion import Suspicion
 from gossip.timers import Timers

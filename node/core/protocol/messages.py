@@ -70,7 +70,6 @@ class Lease(Message, frozen=True, array_like=True):
 class LeaseBundle(Message, frozen=True, array_like=True):
     """Steward -> executor: the same as a Lease of all members. Answer: Succeeded, or Reports for other outcomes."""
 
-    since = 2
     bundle: Bundle
 
 
@@ -79,7 +78,6 @@ class Succeeded(Message, frozen=True, array_like=True):
     Without an answer the executor repeats it as Reports.
     """
 
-    since = 2
     keys: list[JobKey]
     counts: Counts
     token: tuple[int, str, int]
@@ -165,8 +163,8 @@ class LeaseMaps(Message, frozen=True, array_like=True):
 
 
 class PauseAsk(Message, frozen=True, array_like=True):
-    """Executor -> steward: how long may these jobs run? `stamp`: the executor's clock. `slots`: their slots. Older
-    versions send no `jobs`. Answer: PauseTold.
+    """Executor -> steward: how long may these jobs run? `stamp`: the executor's clock. `slots`: their slots.
+    Answer: PauseTold.
     """
 
     stamp: float

@@ -5,18 +5,15 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `steward`: decides what to do next for each slot and task of this node, and hands slots over
 - `state`: what the parts of a steward share: slots, live tasks, timers, facts to write
 - `task`, `run`: a live task; its current run and the run's shards
-- `pace`: how fast a run reads now
-- `speeds`: which nodes read the target of a scheduled task quickly
-- `retry_delay`, `rate_share`: how long a shard waits before it is tried again, and its share of the rate limit
+- `timing`: the rate limit and the retry delay of a shard; the measured speed of a run and of a node
 - `run_start`: what a new run starts from: the cursor, the gaps, or the run that it retries
 - `past`: what an executor needs to know of earlier runs to check the sinks
 - `pruning`: which old runs are removed, and what is kept of them
 - `queue`: which waiting work is next: fair shares between tenants, priorities, bulk groups
 - `eligibility`: which nodes can run a task, and why the others cannot
 - `leasing`: leases waiting work to executors, and takes it back
-- `results`: turns the reports of executors into facts: progress, retries, the end of a run
+- `results`: turns the reports of executors into facts: progress, retries, the end of a run; counts them by tenant
 - `quarantine`: pauses a task that keeps hanging or crashing its worker process
-- `run_counters`: counts ended runs and their records, by tenant
 - `dead_letters`: records that were set aside, and their replay
 - `executor`: which leased jobs this node runs
 

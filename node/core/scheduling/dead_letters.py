@@ -3,15 +3,16 @@
 import hashlib
 import json
 from collections.abc import Collection, Iterable, Iterator
+from typing import Any
 
 import msgspec
 
 from node.core.protocol.jobs import DeadLetter
 from state import merge
 from state.entries import TaskFacts
+from state.envelope import chunk_by_size
 from state.facts import Letter
 from state.merge import Request
-from state.portions import in_portions
 
 PORTION = 256 << 10
 """Approximate bytes of dead letters in one fact. A larger record is cut to the beginning of its JSON."""
@@ -44,7 +45,7 @@ def letters_from(run: str, reported: Iterable[DeadLetter], attempt: int, at_ms: 
 
 def in_facts(letters: Iterable[Letter]) -> Iterator[list[Letter]]:
     """Divide the dead letters into portions of one fact each."""
-    return in_portions(map(_shortened, letters), _size, PORTION)
+    return chunk_by_size(map(_shortened, letters), _size, PORTION)
 
 
 def _size(letter: Letter) -> int:
@@ -93,10 +94,12 @@ def records(request: Request, facts: TaskFacts) -> tuple[object, ...]:
     text "null".
     """
     waiting = {item["id"] for item in left(request, facts)}
-    return tuple(
-        ("null" if item["record"] is None else item["record"]) if item.get("id") in waiting else None
-        for item in request.arguments.get("letters", ())
-    )
+    letters = request.arguments.get("letters", ())
+    return tuple(_get_record(letter) if letter.get("id") in waiting else None for letter in letters)
+
+
+def _get_record(letter: dict[str, Any]) -> object:
+    return "null" if letter["record"] is None else letter["record"]
 
 
 def passed(request: Request, facts: TaskFacts) -> tuple[int, ...]:

@@ -14,9 +14,9 @@ from node.core.scheduling.past import identify_task
 from node.core.scheduling.queue import BulkGroup, Item
 from node.core.scheduling.run import LiveRun, LiveShard
 from node.core.scheduling.run_start import job_of, prepare
-from node.core.scheduling.speeds import Speeds
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, WorkKey, needs_of
+from node.core.scheduling.timing import Speeds
 from node.spec import effective
 from sharding.ids import TaskId, ids_in, parse
 from sharding.ownership import Token
@@ -317,11 +317,11 @@ class Leasing:
         most = BULK_SHARED if self.table.backlog.contended else BULK_AT_ONCE
         count = min(self._credit_of(node).short, most, self.table.backlog.room(group.tenant))
         places = group.take(count, node, self.table.now)
-        self._lease(node, self._jobs_of(group, places, node))
+        self._lease(node, self._jobs_of(group, places))
         self._spend(node, short=len(places))
         return len(places)
 
-    def _jobs_of(self, group: BulkGroup, places: list[int], node: NodeId) -> Jobs:
+    def _jobs_of(self, group: BulkGroup, places: list[int]) -> Jobs:
         ledger = self.table.replicator.ledger(group.slot)
         specs = ledger.specs_at(group.batch, places)
         keys = [JobKey(task, FIRST_RUN, "solo", "0") for task in ids_in(group.slot, group.batch, places)]
@@ -337,8 +337,7 @@ class Leasing:
         bundle = Bundle(first, dict(zip(keys, specs, strict=True)))
         if b'"limits"' in b"".join(specs):
             return [_with_rate(job) for job in bundle]
-        understood = node == self.table.me or self.table.protocol >= messages.LeaseBundle.since
-        return bundle if understood and len(keys) >= MIN_BUNDLE else list(bundle)
+        return bundle if len(keys) >= MIN_BUNDLE else list(bundle)
 
     def _serve_work(self, work: LiveTask) -> int:
         run, shard = work.run, work.leasable(self.table.now)

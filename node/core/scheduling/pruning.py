@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from collect_node.plugin import ordering
 from node.core.forecast.past_runs import GOOD, samples_of
 from node.core.scheduling.task import LiveTask
-from state import coverage, merge, pieces
+from state import coverage, merge
 from state.entries import TaskFacts
 from state.envelope import Writer
-from state.facts import Collected, Fact, Summary, key_of, united
+from state.facts import Collected, Fact, Summary, key_of, split_into_pieces, united
 from state.summaries import by_schedule, is_past
 
 KEEP_SHARDS = 50_000
@@ -86,7 +86,7 @@ def summary_facts(work: LiveTask, names: list[str], writer: Writer) -> list[tupl
         samples=samples_of(old, work.desired),
     )
     key = key_of("s", work.id.batch, work.id.place, summary.name, writer)
-    return [(work.id.batch, *piece) for piece in pieces.split(key, _with_letters(work, summary))]
+    return [(work.id.batch, *piece) for piece in split_into_pieces(key, _with_letters(work, summary))]
 
 
 def _largest(tables: Iterable[Mapping[str, Ordered]]) -> dict[str, Ordered]:

@@ -16,20 +16,18 @@ from node.core.scheduling.dead_letters import in_facts, left, letters_from, repl
 from node.core.scheduling.executor import FINAL
 from node.core.scheduling.quarantine import count_crash, forgive_crashes
 from node.core.scheduling.queue import BulkGroup
-from node.core.scheduling.retry_delay import retry_delay
 from node.core.scheduling.run import OPEN, LiveRun, LiveShard
-from node.core.scheduling.run_counters import RunCounters
 from node.core.scheduling.run_start import cursor_of
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, WorkKey
+from node.core.scheduling.timing import retry_delay
 from sharding.ids import parse, places_of
 from state import facts as model
 from state import merge
 from state.entries import RunFacts
-from state.facts import Cleared, Finished, Letters, Plan, PlannedShard, Progress, Totals
+from state.envelope import chunk_by_size
+from state.facts import LARGEST_FACT, Cleared, Finished, Letters, Plan, PlannedShard, Progress, Totals
 from state.ledger import CHUNK_BYTES
-from state.pieces import LARGEST_FACT
-from state.portions import in_portions
 from state.replication.messages import Send
 
 CLEARED_AT_ONCE = 10_000
@@ -40,6 +38,48 @@ PROGRESS_INTERVAL = 1.0
 """Seconds between two progress facts of a run. Shorter makes ledgers grow and gains little, because the sink's
 position is what counts.
 """
+
+
+class RunCounters:
+    """Counters for the runs that this node schedules. `runs`: (tenant, final state) -> runs.
+
+    `records`: outcome -> tenant -> number of records. `read_bytes`: tenant -> bytes read from sources.
+    No count decreases while the node runs. A record that is read again after a failure counts again.
+    """
+
+    def __init__(self) -> None:
+        self.runs: Counter[tuple[str, str]] = Counter()
+        self.records = {kind: Counter[str]() for kind in _numbers(Totals())}
+        self.read_bytes: Counter[str] = Counter()
+
+    def tenants(self) -> set[str]:
+        """The tenants that have any count."""
+        return {tenant for tenant, _ in self.runs} | self.read_bytes.keys()
+
+    def add_progress(self, tenant: str, before: Totals, after: Totals) -> None:
+        """The totals of a shard have changed."""
+        counted = _numbers(before)
+        for kind, number in _numbers(after).items():
+            self.records[kind][tenant] += max(0, number - counted[kind])
+        self.read_bytes[tenant] += max(0, after.bytes - before.bytes)
+
+    def add_bulk(self, group: BulkGroup) -> None:
+        """The outcomes of a group are about to be written."""
+        for (state, read, written, skipped, size), bits in group.outcomes.items():
+            runs = len(bits)
+            self.runs[group.tenant, state] += runs
+            moved = Totals(read * runs, written * runs, skipped * runs, bytes=size * runs)
+            self.add_progress(group.tenant, Totals(), moved)
+
+
+def _numbers(totals: Totals) -> dict[str, int]:
+    return {
+        "read": totals.read,
+        "written": totals.written,
+        "skipped": totals.skipped,
+        "dead": totals.dead,
+        "dropped": sum(count for count, _, _ in totals.drops.values()),
+    }
 
 
 class Results:
@@ -193,10 +233,7 @@ class Results:
             return
         shards = [PlannedShard(p.key, p.start, p.end, p.affinity, p.weight, p.covers) for p in report.plans]
         plan = Plan(run.token, shards, run.step.node or "", report.notes)
-        if not self.table.write_plan(work, run.name, plan):
-            error = f"a plan of {len(shards):,} shards is too large for older nodes: upgrade all nodes, or use fewer"
-            self.finish(work, run, "failed", error=error)
-            return
+        self.table.write_plan(work, run.name, plan)
         if report.since is not None:
             run.since, run.facts_dirty = (report.since.value, report.since.inclusive), True
         run.phase = "wait"
@@ -367,12 +404,12 @@ class Results:
             for shard in sorted(units, key=lambda shard: (shard.state == "pending", shard.position is None))
             if shard.state in OPEN and (shard.state != "pending" or shard.error or shard.position is not None)
         )
-        if some := next(in_portions(live, _size, LARGEST_FACT), None):
+        if some := next(chunk_by_size(live, _size, LARGEST_FACT), None):
             self.table.write_for(work, "q", run.name, Progress(dict(some)))
 
     def _record_ends(self, work: LiveTask, run: LiveRun) -> None:
         if run.unrecorded_ends:
-            for ends in in_portions(run.unrecorded_ends, _size, CHUNK_BYTES):
+            for ends in chunk_by_size(run.unrecorded_ends, _size, CHUNK_BYTES):
                 self.table.write_for(work, "d", run.name, Finished(ends), numbered=True)
             run.unrecorded_ends = []
 

@@ -9,7 +9,7 @@ from collect_node.plugin import Since
 from gossip.identity import NodeId
 from node.core.forecast.streams import storable
 from node.core.protocol.jobs import JobKey, missing_cursor, unusable
-from node.core.scheduling.pace import Pace
+from node.core.scheduling.timing import Pace
 from node.spec.effective import Effective
 from sharding.ownership import Token
 from state import facts as model
@@ -367,7 +367,8 @@ class LiveRun:
     def lower_bound(self) -> Since | None:
         """The cursor from which an incremental run reads."""
         section = self.effective.spec.incremental
-        return Since(section.field if section is not None else "", *self.since) if self.since else None
+        field = section.field if section is not None else ""
+        return Since(field, *self.since) if self.since else None
 
     @property
     def open(self) -> int:

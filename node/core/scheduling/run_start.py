@@ -137,7 +137,8 @@ def _retry_of(table: SchedulerState, work: LiveTask, run: LiveRun, origin: str) 
         return
     run.since, run.ranges, run.generation = known.since, list(known.ranges), known.generation
     plan = merge.plan_of(before)
-    if plan and not run.solo and table.write_plan(work, run.name, structs.replace(plan, token=run.token)):
+    if plan and not run.solo:
+        table.write_plan(work, run.name, structs.replace(plan, token=run.token))
         run.adopt_plan(plan.shards)
     for shard in run.shards.values():
         ended = before.ended.get(shard.key)

@@ -7,14 +7,12 @@ from itertools import chain
 
 from collect_node.schema.spec import Retry
 from gossip.identity import NodeId
-from gossip.versions import OLDEST
 from node.core.protocol.effects import Effect, Notice
 from node.core.scheduling.queue import Backlog, BulkGroup, Item
 from node.core.scheduling.task import LiveTask, TaskIndex, WorkKey
 from sharding.ids import TaskId
 from sharding.ownership import Ownership, Token, next_token
 from state import facts as model
-from state import pieces
 from state.facts import FIRST_RUN, Fact
 from state.merge import Request
 from state.replication.lag import CatchUp
@@ -58,8 +56,6 @@ class SchedulerState:
         self.catch_up = CatchUp(replicator.synced)
         self.now = 0.0
         self.wall_ms = 0
-        self.protocol = OLDEST
-        """The protocol that the whole mesh speaks."""
         self.mesh_id = ""
         """Tells this mesh's submits from those of another mesh with the same Idempotency-Key."""
         self.keep_runs = KEEP_RUNS
@@ -167,15 +163,10 @@ class SchedulerState:
     def write_for(self, work: LiveTask, kind: str, run: str, fact: Fact, *, numbered: bool = False) -> None:
         self.write(work.id.slot, work.id.batch, self.fact_key(kind, work, run, numbered=numbered), fact)
 
-    def write_plan(self, work: LiveTask, run: str, plan: model.Plan) -> bool:
-        """False if the plan is too large for a node of the mesh."""
+    def write_plan(self, work: LiveTask, run: str, plan: model.Plan) -> None:
         slot, batch, place = work.id
-        facts = pieces.of_plan(plan, batch, place, run, self.writer)
-        if self.protocol < pieces.SINCE and facts[0][1] is not plan:
-            return False
-        for key, fact in facts:
+        for key, fact in model.build_plan_facts(plan, batch, place, run, self.writer):
             self.write(slot, batch, key, fact)
-        return True
 
     @property
     def busy(self) -> bool:

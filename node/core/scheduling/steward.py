@@ -20,7 +20,7 @@ from node.core.scheduling.task import LiveTask, WorkKey
 from node.spec.effective import Kind, bulk_kind, effective
 from sharding.ids import TaskId, of_one_batch
 from state import facts as model
-from state import merge, pieces
+from state import merge
 from state.entries import Batch
 from state.envelope import Writer
 from state.facts import Part, Wish
@@ -450,11 +450,7 @@ class Steward:
     def _prune(self, work: LiveTask) -> None:
         """Prune old runs. Called after a run, because this node has then caught up with the other replicas."""
         table = self.table
-        if (
-            len(work.facts.runs) > 1
-            and table.protocol >= pieces.SINCE
-            and (names := surplus(work, table.keep_runs))
-        ):
+        if len(work.facts.runs) > 1 and (names := surplus(work, table.keep_runs)):
             table.replicator.write(work.id.slot, summary_facts(work, names, table.writer), table.now)
 
     def _begin(self, work: LiveTask, request: Request) -> LiveRun:

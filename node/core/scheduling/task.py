@@ -13,9 +13,8 @@ from gossip.identity import NodeId
 from node.core.forecast.past_runs import PastRuns
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.eligibility import PROGRAM, Needs, secrets_in
-from node.core.scheduling.rate_share import concurrent, rate_share
 from node.core.scheduling.run import LiveRun, LiveShard
-from node.core.scheduling.speeds import Speeds
+from node.core.scheduling.timing import Speeds, concurrent, rate_share
 from node.spec.effective import Effective, program_of
 from node.spec.schedule import instant_name, next_instant, start_delay
 from sharding.ids import TaskId

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
-from node.core.scheduling.run_counters import RunCounters
+from node.core.scheduling.results import RunCounters
 from node.service import Metric
 
 RECORDS = {

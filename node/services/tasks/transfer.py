@@ -22,7 +22,7 @@ from node.services.tasks.write import require_disks
 from node.spec.problems import InvalidSpec
 from sharding.ids import parse
 from state import facts as model
-from state import merge, pieces
+from state import merge
 from state.snapshot import Kept
 from state.storage.archive import packed, unpacked
 
@@ -114,10 +114,6 @@ class Histories:
         history, known = History(slot, batch, unpacked(arguments["facts"])), self._known(slot, batch)
         if known is not None and (known.count() or known.entry.count > 1 or not known.same_submit(history)):
             return "exists" if known.includes(history) else "differs"
-        if self._core.protocol < pieces.SINCE and any(fact.key[0] in "sz" for fact in history.ledger.facts()):
-            raise refuse(
-                409, "protocol", "older nodes of this mesh cannot read the task; upgrade all nodes first"
-            )
         if not arguments["plan"]:
             self._host.driver.compactor.unarchive(slot, batch)
             require_disks(await self._host.driver.write(slot, self._facts(history, known, arguments)), None)

@@ -89,7 +89,12 @@ def test_only_members_without_a_common_protocol_are_incompatible() -> None:
     assert strangers(near) == []
     (why,) = strangers([*near, Meta(name="far", protocol=PROTOCOL + 5, oldest=PROTOCOL + 1)])
     assert why.startswith(f"far speaks protocols {PROTOCOL + 1} to {PROTOCOL + 5}, this version")
-    assert strangers([Meta(name="past", protocol=OLDEST - 1)])
+    (why,) = strangers([Meta(name="past", protocol=1, oldest=1)])
+    assert why == f"past speaks protocols 1 to 1, this version 2 to {PROTOCOL}"
+
+
+def test_a_node_of_version_1_0_0_is_compatible() -> None:
+    assert strangers([Meta(name="released", protocol=2, oldest=1)]) == []
 
 
 def test_a_node_publishes_its_protocol() -> None:
@@ -100,7 +105,7 @@ def test_a_node_publishes_its_protocol() -> None:
     ("message", "reached"), [(Digest(b""), ["old", "new", "unknown"]), (Novel(), ["new"])]
 )
 def test_a_peer_gets_only_messages_that_it_speaks(message: Message, reached: list[str]) -> None:
-    """`a` and `new` are of the next version. A node that is no member yet is spoken to as to the first release."""
+    """`a` and `new` are of the next version. A node that is no member yet is spoken to in the oldest protocol."""
     later = PROTOCOL + 1
     speaks = {"a": later, "old": PROTOCOL, "new": later}
     known = [member(name) for name in speaks]

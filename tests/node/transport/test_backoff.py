@@ -1,6 +1,6 @@
 import random
 
-from node.transport.backoff import Backoff
+from node.transport.base import Backoff
 
 
 def test_delays_double_up_to_the_limit_and_end_with_success() -> None:

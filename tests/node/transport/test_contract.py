@@ -10,9 +10,9 @@ from gossip.identity import NodeId
 from node.security.keys import NodeKeys
 from node.security.roster import Roster
 from node.transport.base import TooLarge, Transport
-from node.transport.memory import MemoryPlane, Network
 from node.transport.plane import Plane
 from tests.node.transport.kit import gated, listing, new_keys, until
+from tests.node.transport.memory import MemoryPlane, Network
 
 LIMIT = 1000
 HWM = 20

@@ -127,10 +127,10 @@ def test_other_nodes_help_only_when_bundles_turn_out_slow(dissolved: bool) -> No
     assert other.jobs
 
 
-def apart(count: int = 4, *, protocol: int = 2, **facts: Any) -> tuple[Desk, Desk, list[str]]:
+def apart(count: int = 4, **facts: Any) -> tuple[Desk, Desk, list[str]]:
     """A steward that cannot run its tasks, the node that it has sent their lease, and the tasks."""
     desks = steward, other = Desk("a"), Desk("b")
-    members = member("a"), replace(member("b"), meta=replace(member("b").meta, protocol=protocol))
+    members = member("a"), member("b")
     for desk in desks:
         desk.join(*members)
     run_all([*desks], 3.0)
@@ -210,12 +210,6 @@ def test_the_next_bundle_follows_at_once(facts: dict[str, Any], seconds: float) 
         settle(steward, other)
         run_all([steward, other], seconds, pace=0.01)
         assert len(other.bundles) > number + 1
-
-
-def test_an_older_node_gets_single_jobs() -> None:
-    steward, other, _ = apart(protocol=1)
-    settle(steward, other)
-    assert (len(other.started), other.bundles) == (4, [])
 
 
 def test_a_malformed_success_ends_no_task() -> None:

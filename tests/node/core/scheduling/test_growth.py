@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from gossip.member import State
 from node.core.scheduling import steward
 from tests.node.core.harness import Desk, facts_of, member, spec
 
@@ -92,14 +91,6 @@ def test_a_large_run_is_cancelled_retried_and_taken_over() -> None:
     for run in ("0-submit", "1-retry"):
         assert [shard.id for shard in reader.shards(run, slice(13_998, 15_000))] == KEYS[-2:]
         assert [shard.id for shard in reader.shards(run, slice(2), by_state=True)] == KEYS[1:3]
-
-
-def test_a_large_plan_is_refused_while_a_node_could_not_read_it() -> None:
-    desk = Desk()
-    desk.join(member("a"), member("old", state=State.DEAD, protocol=1))
-    (task,) = desk.submit(spec("many"))
-    desk.plan(desk.one("plan"), *KEYS)
-    assert "upgrade all nodes" in str(desk.reader(task).task().reason)
 
 
 @pytest.mark.parametrize("tenant", ["t", "other"])

@@ -147,11 +147,3 @@ def test_fewer_runs_are_kept_if_they_have_many_shards(monkeypatch: pytest.Monkey
     for number in range(6):
         run(desk, number)
     assert len(desk.reader(task).runs()) == 2
-
-
-def test_nothing_is_pruned_while_a_node_could_not_read_the_summary() -> None:
-    desk, task = scheduled()
-    desk.join(member("a"), member("old", state=State.DEAD, protocol=1))
-    for number in range(10):
-        run(desk, number)
-    assert len(desk.reader(task).runs()) == 10

@@ -7,8 +7,7 @@ import pytest
 
 from collect_node.schema.spec import Limits, Retry
 from node.core.scheduling.queue import Backlog
-from node.core.scheduling.rate_share import concurrent, rate_share
-from node.core.scheduling.retry_delay import retry_delay
+from node.core.scheduling.timing import concurrent, rate_share, retry_delay
 from tests.node.core.harness import Desk, spec
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from collect_node.plugin import ShardPlan
 from gossip.identity import NodeId
-from node.core.scheduling.speeds import Speeds
+from node.core.scheduling.timing import Speeds
 from tests.node.core.harness import Desk, member, run_all, spec
 
 

@@ -16,7 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families as text_form
 
 from collect_node import Client
 from collect_node.schema.tasks import Task
-from node.core.scheduling.run_counters import RunCounters
+from node.core.scheduling.results import RunCounters
 from node.service import Metric, Service
 from node.services import SERVICES
 from node.services.metrics.exposition import MOST, Exposition

@@ -77,9 +77,9 @@ class MemoryPlane:
         if to not in self._roster.keys:
             return False
         target = self._network.reach(self._bound, address)
-        if target is None or target._me != to:  # noqa: SLF001  another node is there: silence
+        if target is None or target._me != to:
             return True
-        return target._accept(self._me, bytes(payload))  # noqa: SLF001
+        return target._accept(self._me, bytes(payload))
 
     def drain(self) -> None:
         while self._inbox and self._on_message is not None:

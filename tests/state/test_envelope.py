@@ -5,12 +5,12 @@ from itertools import chain, pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from state.portions import in_portions
+from state.envelope import chunk_by_size
 
 
 @given(st.lists(st.binary(max_size=12)), st.integers(1, 20))
 def test_portions_are_full_and_never_too_large(items: list[bytes], most: int) -> None:
-    portions = list(in_portions(items, len, most))
+    portions = list(chunk_by_size(items, len, most))
     sizes = [sum(map(len, portion)) for portion in portions]
     assert list(chain.from_iterable(portions)) == items
     assert all(size <= most or len(portion) == 1 for size, portion in zip(sizes, portions, strict=True))
