@@ -20,7 +20,8 @@ def summary(alert: AlertGroup) -> str:
     first, count = alert.examples[0], alert.count - alert.muted or alert.count
     if not first.name:
         return first.text.partition("; ")[0]
-    who = first.name if count == 1 else f"{count:,} {'tasks' if first.task else 'nodes'}"
+    noun = "tasks" if first.task else "nodes"
+    who = first.name if count == 1 else f"{count:,} {noun}"
     alike = alert.cause != OTHERS and len({example.text for example in alert.examples}) == 1
     what = (
         first.text.partition("; ")[0]
