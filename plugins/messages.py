@@ -1,10 +1,11 @@
-"""Reads a message as a record: a message of a queue, an element of a list."""
+"""Converts between records and the messages of queues: reads a message, and builds a key from a record's fields."""
 
+import re
 from typing import Annotated, Literal
 
 import msgspec
 
-from collect_node.plugin import Record, Rejected
+from collect_node.plugin import Record, RecordError, Rejected
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
 
@@ -12,6 +13,8 @@ Format = Annotated[
     Literal["json", "text"],
     about("`json`: a message is a JSON object. `text`: the record has one field, `text`.", "text"),
 ]
+PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
+"""Matches `{field}` in the template of a key."""
 _decode = msgspec.json.Decoder(Record).decode
 _decode_exactly = msgspec.json.Decoder(Record, float_hook=parse_exact_number).decode
 
@@ -24,3 +27,14 @@ def read(body: bytes, form: str) -> Record | Rejected:
         return _decode_exactly(body) if has_long_numbers(body) else _decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         return Rejected(raw=body.decode(errors="replace"), reason=f"no {form}: {error}")
+
+
+def fill_key(template: str, record: Record, label: str) -> str:
+    """Replace each `{field}` by its value. Raises RecordError if one has none. `label`: names the key in that error."""
+
+    def get_value(match: re.Match[str]) -> str:
+        if record.get(match[1]) is None:
+            raise RecordError(record, f"the field {match[1]!r} of the {label} is missing or null", code="key")
+        return str(record[match[1]])
+
+    return PLACEHOLDER.sub(get_value, template)

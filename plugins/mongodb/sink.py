@@ -38,7 +38,7 @@ from plugins.mongodb import verify
 from plugins.mongodb.connection import Mongo, MongoOptions, explained
 from plugins.mongodb.staging import POSITIONS, Staging, publish
 from plugins.mongodb.values import ENCODING, Kind, typed
-from plugins.steps import Step, Steps
+from plugins.positions import Step, Steps, encode_position, is_same_position
 
 if TYPE_CHECKING:
     from pymongo.asynchronous.client_session import AsyncClientSession
@@ -119,7 +119,7 @@ class MongoSink(Sink[MongoSinkOptions]):
             for step in steps:
                 await self._store(expected, step)
                 expected = step.end
-            if encoded(expected) != encoded(to.position):
+            if not is_same_position(expected, to.position):
                 await self._move(expected, to.position)
 
     async def publish(self, run: RunSummary) -> None:
@@ -203,8 +203,8 @@ class MongoSink(Sink[MongoSinkOptions]):
             {
                 "$setOnInsert": {
                     **place,
-                    "position": encoded(None),
-                    "high": encoded(None),
+                    "position": encode_position(None),
+                    "high": encode_position(None),
                     "records": 0,
                     "marks": [],
                 }
@@ -247,7 +247,7 @@ class MongoSink(Sink[MongoSinkOptions]):
             await session.with_transaction(lambda session: self._write(session, expected, step))
 
     async def _write(self, session: "AsyncClientSession | None", expected: Position, step: Step) -> None:
-        if session is None and (found := await self._position()) != encoded(expected):
+        if session is None and (found := await self._position()) != encode_position(expected):
             raise PositionMoved(msgspec.json.decode(found))
         if step.writes:
             await self._target.bulk_write(step.writes, session=session)
@@ -264,22 +264,18 @@ class MongoSink(Sink[MongoSinkOptions]):
     ) -> None:
         """Move the position and count the records. `mark`: identifies the staged records of this step."""
         change: dict[str, Any] = {
-            "$set": {"position": encoded(to), "high": encoded(self._max_cursor)},
+            "$set": {"position": encode_position(to), "high": encode_position(self._max_cursor)},
             "$inc": {"records": count},
         }
         if mark is not None:
             change["$push"] = {"marks": mark}
-        place = {**self._place, "position": encoded(expected)}
+        place = {**self._place, "position": encode_position(expected)}
         if not (await self._positions.update_one(place, change, session=session)).matched_count:
             raise PositionMoved(msgspec.json.decode(await self._position()))
 
     async def _position(self) -> str:
         found = await self._positions.find_one(self._place)
-        return encoded(None) if found is None else str(found["position"])
-
-
-def encoded(value: Any) -> str:
-    return msgspec.json.encode(value, order="deterministic").decode()
+        return encode_position(None) if found is None else str(found["position"])
 
 
 def _conditions(erasure: Erasure) -> list[dict[str, Any]]:

@@ -24,6 +24,7 @@ from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Permanent, Retryable, RunSummary, SinkContext
 from plugins.mongodb.connection import INTERNAL
+from plugins.runs import Publication, decide_publication, rank_run
 
 if TYPE_CHECKING:
     from plugins.mongodb.connection import Collection
@@ -105,9 +106,10 @@ async def _publish(target: "Collection", runs: "Collection", run: RunSummary, ow
     before = await runs.find_one(
         {**others, "state": {"$in": PUBLISHED}}, sort=[("generation", -1), ("run", -1)]
     )
-    replaces = run.replaces or (before is not None and before["generation"] < run.generation)
-    if replaces and before is not None and (not run.complete or _age(before) > _age(own)):
-        return  # the other result is newer, or this one is not whole
+    publication = decide_publication(run, None if before is None else (before["generation"], before["run"]))
+    if publication is Publication.DEFER or (publication is Publication.LATE and run.replaces):
+        return  # a late run that only appends can still be added
+    replaces = publication is Publication.REPLACE
     if replaces and before is None and own["state"] == "open" and await target.find_one({}, {"_id": 1}):
         raise Permanent(
             f"the collection {target.name!r} has documents from elsewhere, which a full run would delete; choose "
@@ -120,7 +122,7 @@ async def _publish(target: "Collection", runs: "Collection", run: RunSummary, ow
     await runs.update_one({"_id": own["_id"]}, {"$set": {"state": "complete"}})
     await staging_collection(target, run.task, run.run).drop()
     async for older in runs.find(others):
-        if _age(older) < _age(own):
+        if rank_run(older["generation"], older["run"]) < rank_run(own["generation"], own["run"]):
             await _drop(target, older, replaces=replaces)
 
 
@@ -182,11 +184,6 @@ async def _drop(target: "Collection", run: dict[str, Any], *, replaces: bool) ->
 
 def _run(target: "Collection", task: str, run: str) -> dict[str, str]:
     return {"_id": f"{task} {run} {target.name}", "task": task, "collection": target.name, "run": run}
-
-
-def _age(run: dict[str, Any]) -> tuple[int, str]:
-    """Newer runs are greater."""
-    return run["generation"], run["run"]
 
 
 def staging_collection(target: "Collection", task: str, run: str) -> "Collection":

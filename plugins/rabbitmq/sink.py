@@ -6,7 +6,6 @@ for the sink. So after a crash the records since the last commit are published a
 
 import asyncio
 import hashlib
-import re
 from typing import Annotated
 
 import msgspec
@@ -14,6 +13,7 @@ import msgspec
 from collect_node.plugin import AppendSink, Batch, Checkpoint, PluginContext, Record, RecordError, SinkContext
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import about
+from plugins.messages import fill_key
 from plugins.rabbitmq.connection import PATIENCE, Rabbit, RabbitOptions, explained
 
 AT_ONCE = 500
@@ -22,7 +22,6 @@ PERSISTENT = 2
 """The delivery mode of messages that survive a restart of the server."""
 LONGEST = 255
 """Bytes of a routing key."""
-_FIELD = re.compile(r"\{([^{}]+)\}")
 
 
 class RabbitSinkOptions(RabbitOptions, kw_only=True):
@@ -89,15 +88,7 @@ class RabbitSink(AppendSink[RabbitSinkOptions]):
 
     def _routing_key(self, record: Record) -> str:
         """Raises RecordError if the record lacks a field of the routing key."""
-
-        def value(match: re.Match[str]) -> str:
-            if record.get(match[1]) is None:
-                raise RecordError(
-                    record, f"the field {match[1]!r} of the routing key is missing or null", code="key"
-                )
-            return str(record[match[1]])
-
-        key = _FIELD.sub(value, self.options.routing_key)
+        key = fill_key(self.options.routing_key, record, "routing key")
         if len(key.encode()) > LONGEST:
             raise RecordError(record, f"the routing key has more than {LONGEST} bytes", code="key")
         return key

@@ -31,9 +31,10 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from plugins.messages import PLACEHOLDER, fill_key
+from plugins.positions import Step, Steps, encode_position, is_same_position
 from plugins.redis.connection import Connection, RedisOptions, explained
 from plugins.redis.values import packed, text, texts
-from plugins.steps import Step, Steps
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -43,7 +44,6 @@ JOINED = 2000
 """Records of small batches that share a transaction, which takes three round trips."""
 KEPT = 30 * 86_400
 """Seconds after which an unused position expires."""
-_FIELD = re.compile(r"\{([^{}]+)\}")
 
 
 class RedisSinkOptions(RedisOptions, kw_only=True):
@@ -112,7 +112,7 @@ class RedisSink(Sink[RedisSinkOptions]):
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         steps = self._steps.take()
-        if not steps or encoded(steps[-1].end) != encoded(to.position):
+        if not steps or not is_same_position(steps[-1].end, to.position):
             steps.append(Step(to.position, []))
         with explained(self.options):
             redis = await self._connection.redis()
@@ -169,7 +169,7 @@ class RedisSink(Sink[RedisSinkOptions]):
         found = set()
         with explained(self.options):
             redis: Any = await self._connection.redis()
-            pattern = _FIELD.sub("*", re.sub(r"[*?\[\\]", r"\\\g<0>", template))
+            pattern = PLACEHOLDER.sub("*", re.sub(r"[*?\[\\]", r"\\\g<0>", template))
             async for key in redis.scan_iter(pattern, count=1000, _type="hash"):
                 value = None if key.startswith(b"_collect:") else await redis.hget(key, erasure.field)
                 if (
@@ -208,13 +208,7 @@ class RedisSink(Sink[RedisSinkOptions]):
             raise RecordError(record, "the record has no fields with values", code="value")
         if options.stream is not None:
             return options.stream, fields
-
-        def value(match: re.Match[str]) -> str:
-            if match[1] not in fields:
-                raise RecordError(record, f"the field {match[1]!r} of the key is missing or null", code="key")
-            return str(record[match[1]])
-
-        return _FIELD.sub(value, options.hash or ""), fields
+        return fill_key(options.hash or "", record, "key"), fields
 
     async def _store(self, redis: "Redis", expected: Position, step: Step, max_cursor: Any) -> None:
         from redis.exceptions import WatchError
@@ -222,15 +216,15 @@ class RedisSink(Sink[RedisSinkOptions]):
         async with redis.pipeline() as pipeline:
             await pipeline.watch(self._place)
             found: Any = await pipeline.hget(self._place, "position") or b"null"
-            if found != encoded(expected):
+            if found != encode_position(expected).encode():
                 raise PositionMoved(msgspec.json.decode(found))
             pipeline.multi()  # type: ignore[no-untyped-call]  # the driver lacks the type
             self._add(pipeline, step.writes)
             held = self._records + len(step.writes)
             place: dict[Any, Any] = {
-                "position": encoded(step.end),
+                "position": encode_position(step.end),
                 "records": held,
-                "high": encoded(max_cursor),
+                "high": encode_position(max_cursor),
             }
             pipeline.hset(self._place, mapping=place)
             pipeline.expire(self._place, KEPT)
@@ -257,9 +251,5 @@ class RedisSink(Sink[RedisSinkOptions]):
 async def _is_named(redis: Any, key: bytes, template: str) -> bool:
     """Whether the fields of the hash give its key. The pattern of `user:{id}` also finds `user:7:cart`."""
     fields = texts(await redis.hgetall(key))
-    name = _FIELD.sub(lambda match: fields.get(match[1], match[0]), template)
+    name = PLACEHOLDER.sub(lambda match: fields.get(match[1], match[0]), template)
     return name.lower() == text(key).lower()  # a key has True where its field has true
-
-
-def encoded(value: Any) -> bytes:
-    return msgspec.json.encode(value, order="deterministic")

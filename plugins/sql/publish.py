@@ -8,10 +8,11 @@ table. If that step is missed, the next publish drops them.
 from collections.abc import Sequence
 
 from collect_node.plugin import Permanent, Retryable, RunSummary
+from plugins.runs import Publication, decide_publication, rank_run
 from plugins.sql.columns import Fitter
 from plugins.sql.database import Condition, Database, Row
 from plugins.sql.ownership import Claim, Ownership
-from plugins.sql.state import HELD, MOVING, POSITIONS, SHOWN, TABLES, TARGETS, State, age
+from plugins.sql.state import HELD, MOVING, POSITIONS, SHOWN, TABLES, TARGETS, State
 from plugins.sql.transfer import Transfer
 from plugins.sql.verify import Verifier
 from plugins.sql.writer import OnDelete
@@ -40,21 +41,22 @@ class Publisher:
         self._on_delete = on_delete
 
     async def publish(self) -> None:
-        run, state, mine = self._run, self._state, (self._run.generation, self._run.run)
+        run, state = self._run, self._state
         tables = await state.rows(TABLES, "name, staging", run=run.run)
         await self._transfer.extend(tables)
         async with self._db.transaction():
             before = await state.published()
-            if before is not None and age(before) > age(mine):
+            publication = decide_publication(run, before)
+            if before is not None and publication is Publication.LATE:
                 await self._refuse_late(before)
                 return
             await self._check_complete()
-            newer = before is not None and before[0] < run.generation
-            replaces = (run.replaces or newer) and before != mine
-            if replaces and before is not None and not run.complete:
+            if publication is Publication.DEFER:
                 return
             await state.move(run.run, run.shards, HELD, MOVING)
-            await self._transfer_rows(tables, replaces=replaces, first=before is None)
+            await self._transfer_rows(
+                tables, replaces=publication is Publication.REPLACE, first=before is None
+            )
             if run.replaces and run.complete and self._on_delete != "keep":
                 await self._sweep()
             await state.move(run.run, run.shards, MOVING, SHOWN)
@@ -143,10 +145,10 @@ class Publisher:
         The positions of shards whose records were never published stay, as NULL. `_refuse_late` needs them. The last
         mention of each table stays too, for erasures.
         """
-        mine = age((0, self._run.run))
+        mine = rank_run(0, self._run.run)
         older = set()
         for run, staging in await self._state.rows(TABLES, "run, staging"):
-            if age((0, run)) < mine:
+            if rank_run(0, run) < mine:
                 older.add(run)
             if staging and (run in older or (run == self._run.run and self._run.complete)):
                 await self._db.define(f"DROP TABLE IF EXISTS {self._fitter.place(staging)}")

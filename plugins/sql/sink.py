@@ -39,13 +39,15 @@ from collect_node.plugin.options import (
     formerly,
     report_ignored,
 )
+from plugins.positions import is_same_position
+from plugins.runs import Publication, decide_publication
 from plugins.sql.columns import Fitter
 from plugins.sql.connection import SqlOptions, connected, paths
 from plugins.sql.database import KIND, KINDS, Database
 from plugins.sql.erasing import erase
 from plugins.sql.ownership import Ownership
 from plugins.sql.publish import Publisher
-from plugins.sql.state import HELD, POSITIONS, SHOWN, TARGETS, State, Stored, encoded
+from plugins.sql.state import HELD, POSITIONS, SHOWN, TARGETS, State, Stored
 from plugins.sql.url import load_dialects
 from plugins.sql.verify import Verifier
 from plugins.sql.writer import OnDelete, Pending, Refusal, Writer
@@ -139,8 +141,9 @@ class SqlSink(Sink[SqlSinkOptions]):
         await self._restart_emptied_upsert(context)
         async with db.transaction():
             published = await self._state.open(context)
-            newer = published is not None and context.generation > published[0]
-            staged = context.mode != "upsert" or newer
+            as_append = RunSummary(task=context.task, run=context.run, generation=context.generation)
+            starts_over = decide_publication(as_append, published) is Publication.REPLACE
+            staged = context.mode != "upsert" or starts_over
             self._place = HELD if staged else SHOWN
             stored = await self._state.stored(context.run, context.shard)
             if stored is None:
@@ -155,7 +158,7 @@ class SqlSink(Sink[SqlSinkOptions]):
             self._ownership,
             context,
             staged=staged,
-            replaces=context.replaces or newer,
+            replaces=context.replaces or starts_over,
             several=STREAM in self.options.table,
             on_delete=self.options.on_delete,
         )
@@ -189,7 +192,7 @@ class SqlSink(Sink[SqlSinkOptions]):
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         """Raises RecordsRefused if the database refuses rows. The next call then stores the other records."""
-        if not self._count and encoded(to.position) == encoded(expected):
+        if not self._count and is_same_position(to.position, expected):
             return
         conflicts, search = 0, False
         while True:
@@ -278,7 +281,7 @@ class SqlSink(Sink[SqlSinkOptions]):
                 await state.rows(TARGETS, "run", db.lock)
             await state.fence(context)
             found = await state.stored(context.run, context.shard) or Stored()
-            if encoded(found.position) != encoded(expected):
+            if not is_same_position(found.position, expected):
                 raise PositionMoved(found.position)
             await db.check_immediately()
             if refusals := await self._writer.write(writes, search=search):

@@ -22,7 +22,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, Position, SinkContext, ordering
+from collect_node.plugin import CollectError, Permanent, Position, SinkContext
+from plugins.positions import encode_position
+from plugins.runs import rank_run
 from plugins.sql.database import VALUE, Database, Row
 
 TARGETS, POSITIONS, TABLES = "_collect_targets", "_collect_positions", "_collect_tables"
@@ -53,16 +55,6 @@ class Stored(NamedTuple):
     position: Position = None
     records: int = 0
     high: Any = None
-
-
-def encoded(value: Any) -> str:
-    return msgspec.json.encode(value, order="deterministic").decode()
-
-
-def age(run: Sequence[Any]) -> tuple[int, Any, str]:
-    """Sorts runs, given as generation and name, from old to new."""
-    generation, name = run
-    return (generation, ordering.to_sort_key(name), name)
 
 
 class State:
@@ -97,7 +89,7 @@ class State:
         """Claim the target for this run. Returns the run published last. Raises Permanent if a newer run has it."""
         await self.put(TARGETS, {}, "task", "target")  # so that there is a row to lock
         [row] = await self.rows(TARGETS, "generation, run, published_generation, published", self._db.lock)
-        if row[1] is not None and age(row[:2]) > age((context.generation, context.run)):
+        if row[1] is not None and rank_run(*row[:2]) > rank_run(context.generation, context.run):
             raise _superseded(context.run, row[1])
         await self.put(TARGETS, {"generation": context.generation, "run": context.run}, "task", "target")
         return None if row[3] is None else (row[2], row[3])
@@ -124,7 +116,7 @@ class State:
     async def fence(self, context: SinkContext) -> None:
         """Raises Permanent if a newer run has opened the target. None can do so before this transaction ends."""
         rows = await self.rows(TARGETS, "generation, run", self._db.share)
-        if rows and age(rows[0]) > age((context.generation, context.run)):
+        if rows and rank_run(*rows[0]) > rank_run(context.generation, context.run):
             raise _superseded(context.run, rows[0][1])
 
     async def published(self) -> tuple[int, str] | None:
@@ -148,9 +140,9 @@ class State:
         row = {
             "run": run,
             "shard": shard,
-            "position": encoded(stored.position),
+            "position": encode_position(stored.position),
             "records": stored.records,
-            "high": encoded(stored.high),
+            "high": encode_position(stored.high),
             "published": place,
         }
         await self.put(POSITIONS, row, "task", "target", "run", "shard")

@@ -22,9 +22,9 @@ from node.execution.roots import DEFAULT, FolderRoots, split
 from node.runtime.driver import CoreDriver
 from node.spec.tenant_grants import own_folder
 from plugins.files.stores.store import FolderStore, Store
-from plugins.files.writing.commits import Chain, markers
-from plugins.files.writing.manifest import judge, manifest
+from plugins.files.writing.commits import Chain, encode_manifest, markers
 from plugins.files.writing.sink import MANIFEST, OWNER, SUFFIXES, Owner, placed
+from plugins.runs import select_result
 from sharding.ids import TaskId
 from state import merge
 from state.ledger import Ledger
@@ -100,10 +100,10 @@ def _manifest(store: Store, task: str) -> tuple[dict[str, Any], list[Problem]]:
 def _from_records(store: Store, task: str) -> bytes:
     """The manifest, which is a pure function of the commit records and markers. Raises Permanent."""
     done = markers(store)
-    verdict = judge(done)
-    listed = {mark.run: mark.shards for mark in done if mark.run in verdict.published}
+    result = select_result(done)
+    listed = {mark.run: mark.shards for mark in done if mark.run in result.runs}
     chains = []
-    for run in verdict.published:
+    for run in result.runs:
         for shard in listed[run]:
             chain = Chain.of(store, run, shard).read()
             if not chain or not chain[-1].sealed or chain[0].task != task:
@@ -111,7 +111,7 @@ def _from_records(store: Store, task: str) -> bytes:
                     f"commit records of run {run}, shard {shard} are missing", code="sink-damaged"
                 )
             chains.append(chain)
-    return manifest(task, verdict, chains)
+    return encode_manifest(task, result, chains)
 
 
 def _write_again(store: Store, task: str) -> bool:

@@ -14,12 +14,15 @@ grows.
 
 import hashlib
 import re
+from collections import Counter
 from typing import Any, TypeVar
 
 import msgspec
 
 from collect_node.plugin import Permanent, Position, Token
 from plugins.files.stores.store import Store
+from plugins.positions import encode_position
+from plugins.runs import PublishedResult
 
 COMMITS = "_commits"
 OPENED = "@run"
@@ -98,8 +101,7 @@ def position_name(position: Position) -> str:
         return "start"
     if isinstance(position, int) and not isinstance(position, bool) and abs(position) < 10**30:
         return f"{position:020d}"
-    text = msgspec.json.encode(position, order="deterministic")
-    return f"h={hashlib.blake2b(text, digest_size=16).hexdigest()}"
+    return f"h={hashlib.blake2b(encode_position(position).encode(), digest_size=16).hexdigest()}"
 
 
 class Chain:
@@ -246,6 +248,40 @@ def _load(store: Store, name: str, kind: type[Stored]) -> Stored | None:
         raise Permanent(f"{name}: the record is damaged ({error})", code="sink-damaged") from error
 
 
-def same(one: Any, other: Any) -> bool:
-    """Whether two positions are the same JSON value."""
-    return position_name(one) == position_name(other)
+def encode_manifest(task: str, result: PublishedResult, chains: list[list[Commit]]) -> bytes:
+    """Return the content of `_manifest.json`."""
+    rank = {run: index for index, run in enumerate(result.runs)}
+    listed = sorted(
+        (commits for commits in chains if commits and commits[0].run in rank),
+        key=lambda commits: (rank[commits[0].run], commits[0].shard),
+    )
+    parts = [
+        {
+            "file": part.file,
+            "run": commit.run,
+            "shard": commit.shard,
+            "from": commit.from_,
+            "to": commit.to,
+            "records": part.records,
+            "bytes": part.bytes,
+            "sha256": part.sha256,
+        }
+        for commits in listed
+        for commit in commits
+        for part in commit.parts
+    ]
+    content = {
+        "version": 1,
+        "task": task,
+        "generation": result.generation,
+        "runs": result.runs,
+        "records": sum(part["records"] for part in parts),
+        "complete": result.complete,
+        "parts": parts,
+    }
+    erased = Counter[str]()
+    for commits in listed:
+        erased[commits[0].run] += sum(commit.erased for commit in commits)
+    if erased.total():
+        content["erased"] = dict(+erased)
+    return msgspec.json.format(msgspec.json.encode(content), indent=1) + b"\n"

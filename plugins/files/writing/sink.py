@@ -6,7 +6,7 @@
     <folder>/.….tmp                               parts that are being written or wait to be published
     <folder>/_commits/…                           the commit chains (`plugins.files.writing.commits`), the source of
     truth
-    <folder>/_manifest.json                       the list of published parts (`plugins.files.writing.manifest`)
+    <folder>/_manifest.json                       the list of published parts (`plugins.files.writing.commits`)
 
 Commit: finish the parts under their hidden names, then create their commit record. The record is the commit. A crash
 before it loses only records that will be read again. If two writers commit from the same position, the second finds
@@ -65,6 +65,7 @@ from plugins.files.writing.commits import (
     Opened,
     PartFile,
     chains_of,
+    encode_manifest,
     end_of,
     mark_published,
     markers,
@@ -73,13 +74,13 @@ from plugins.files.writing.commits import (
     remove_run,
     runs,
     safe,
-    same,
     with_marker,
 )
 from plugins.files.writing.erasing import erase_in, has_remains
-from plugins.files.writing.manifest import Verdict, judge, manifest, order_of
 from plugins.files.writing.parts import Part, relieve
 from plugins.files.writing.verify import find_last_run, list_superseded_parts, verify_published, verify_shards
+from plugins.positions import is_same_position
+from plugins.runs import PublishedResult, rank_run, select_result
 
 SUFFIXES = {
     "csv": (".csv", ".tsv", ".txt"),
@@ -361,11 +362,11 @@ class FileSink(Sink):
 
     def _commit(self, expected: Position, to: Checkpoint) -> None:
         self._settle()
-        if not (self._parts or self._finished) and same(expected, to.position):
+        if not (self._parts or self._finished) and is_same_position(expected, to.position):
             return
-        if not same(expected, self._position):
+        if not is_same_position(expected, self._position):
             raise self._moved()
-        if same(expected, to.position):
+        if is_same_position(expected, to.position):
             raise Permanent(
                 "the plugin is at fault: it sent records without moving the position", code="plugin"
             )
@@ -407,7 +408,7 @@ class FileSink(Sink):
         """Discard what was written; return the error for a position that is not the expected one."""
         self._discard()
         commits = self._chain.read()
-        if commits and commits[-1].sealed and same(end_of(commits), self._position):
+        if commits and commits[-1].sealed and is_same_position(end_of(commits), self._position):
             return Permanent(
                 f"run {self._context.run} is published and accepts no more records", code="published"
             )
@@ -434,13 +435,13 @@ class FileSink(Sink):
         count = sum(erase_in(store, chain, sift, plan=erasure.plan) for chain in chains)
         shown: list[Marker] = []
         while not erasure.plan and (done := markers(store)) != shown:  # a run may be published meanwhile
-            verdict, published, content = self._result(erasure.task, done)
+            result, published, content = self._result(erasure.task, done)
             if self._file and self._beside.has(self._file) and (count or shown or self._needs_file(content)):
                 while not self._beside.move(self._joined(published), self._file):
                     pass  # another node has tidied up
             self._reveal(part for chain in published for commit in chain for part in commit.parts)
             spare, shown = store.aside(content), done
-            self._apply(erasure.task, verdict, published, content, spare)
+            self._apply(erasure.task, result, published, content, spare)
             store.remove([spare])
         return count
 
@@ -468,7 +469,7 @@ class FileSink(Sink):
                 mark_published(store, mark)
                 while True:
                     done = markers(store)
-                    verdict, published, now = self._result(run.task, done)
+                    result, published, now = self._result(run.task, done)
                     self._reveal(part for chain in published for commit in chain for part in commit.parts)
                     if now != content:  # another run was published meanwhile
                         self._beside.remove([joined])
@@ -477,7 +478,7 @@ class FileSink(Sink):
                         joined = self._joined(published)  # another node has tidied up
                     joined = ""
                     # the manifest comes last: `_needs_file` trusts it
-                    self._apply(run.task, verdict, published, content, spare)
+                    self._apply(run.task, result, published, content, spare)
                     if markers(store) == done:  # otherwise our result may have replaced a newer one
                         self._tidy()
                         return
@@ -536,37 +537,37 @@ class FileSink(Sink):
 
     def _is_newest(self, context: SinkContext) -> bool:
         """Whether this is the newest run, so none has replaced it. Avoids reading the markers among all the chains."""
-        own = order_of(context.generation, context.run)
+        own = rank_run(context.generation, context.run)
         return all(
-            run is not None and order_of(run.generation, run.run) <= own for run in openings(self._store)
+            run is not None and rank_run(run.generation, run.run) <= own for run in openings(self._store)
         )
 
     def _replaced(self, generation: int, run: str) -> bool:
         """Whether a newer run has replaced this one."""
-        return judge(markers(self._store)).supersedes(generation, run)
+        return select_result(markers(self._store)).supersedes(generation, run)
 
-    def _result(self, task: str, done: list[Marker]) -> tuple[Verdict, list[list[Commit]], bytes]:
+    def _result(self, task: str, done: list[Marker]) -> tuple[PublishedResult, list[list[Commit]], bytes]:
         """The result that these markers publish: the runs, their chains, the content of the manifest."""
-        verdict = judge(done)
-        listed = {mark.run: mark.shards for mark in done if mark.run in verdict.published}
-        chains = [Chain.of(self._store, name, shard) for name in verdict.published for shard in listed[name]]
+        result = select_result(done)
+        listed = {mark.run: mark.shards for mark in done if mark.run in result.runs}
+        chains = [Chain.of(self._store, name, shard) for name in result.runs for shard in listed[name]]
         self._store.load(chain.folder for chain in chains)
         published = [chain.read() for chain in chains]
-        return verdict, published, manifest(task, verdict, published)
+        return result, published, encode_manifest(task, result, published)
 
     def _apply(
-        self, task: str, verdict: Verdict, published: list[list[Commit]], content: bytes, spare: str
+        self, task: str, result: PublishedResult, published: list[list[Commit]], content: bytes, spare: str
     ) -> None:
         """Write the manifest and remove what it supersedes. `spare`: a finished file that may serve as the manifest."""
         store = self._store
         hidden = [name for name in store.files() if name.endswith(".tmp")]
-        gone = [run for run in runs(store) if verdict.supersedes(run.generation, run.run)]
+        gone = [run for run in runs(store) if result.supersedes(run.generation, run.run)]
         if (previous := store.read(MANIFEST)) != content:
             if store.read(spare) == content:
                 store.move(spare, MANIFEST)
             else:
                 store.replace(MANIFEST, content)
-            store.remove(list_superseded_parts(previous, verdict))
+            store.remove(list_superseded_parts(previous, result))
         for run in gone:
             self._remove(task, run)
         self._sweep(hidden, published, gone)

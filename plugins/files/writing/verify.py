@@ -12,8 +12,17 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Position
 from plugins.files.stores.store import Store
-from plugins.files.writing.commits import COMMITS, Chain, Commit, PartFile, end_of, markers, read_marker, safe
-from plugins.files.writing.manifest import Verdict, judge
+from plugins.files.writing.commits import (
+    COMMITS,
+    Chain,
+    Commit,
+    PartFile,
+    end_of,
+    markers,
+    read_marker,
+    safe,
+)
+from plugins.runs import PublishedResult, select_result
 
 
 class ListedPart(msgspec.Struct):
@@ -74,7 +83,7 @@ def _find_suspects(store: Store, listed: Manifest) -> dict[tuple[str, str], str]
     """Return the chains that may have lost something, as (run, shard) -> one of its parts in the manifest."""
     if not listed.runs:
         done = markers(store)
-        published = set(judge(done).published)
+        published = set(select_result(done).runs)
         return {(mark.run, shard): "" for mark in done if mark.run in published for shard in mark.shards}
     return {
         (part.run, part.shard): part.file
@@ -83,10 +92,10 @@ def _find_suspects(store: Store, listed: Manifest) -> dict[tuple[str, str], str]
     }
 
 
-def list_superseded_parts(manifest: bytes | None, verdict: Verdict) -> list[str]:
-    """List the parts of an earlier manifest that `verdict` supersedes, even if their commit records are lost."""
+def list_superseded_parts(manifest: bytes | None, result: PublishedResult) -> list[str]:
+    """List the parts of an earlier manifest that `result` supersedes, even if their commit records are lost."""
     listed = _decode(manifest)
-    superseded = {run for run in listed.runs if verdict.supersedes(listed.generation, run)}
+    superseded = {run for run in listed.runs if result.supersedes(listed.generation, run)}
     return [part.file for part in listed.parts if part.run in superseded]
 
 

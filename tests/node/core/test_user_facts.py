@@ -4,7 +4,7 @@ import pytest
 
 from node.core.user_facts import run_name
 from node.spec.schedule import instant_name
-from plugins.files.writing.manifest import order_of
+from plugins.runs import rank_run
 from state.facts import FIRST_RUN
 
 NOW = 1_700_000_000_500
@@ -31,7 +31,7 @@ def names(clocks: list[int], known: list[str]) -> list[str]:
 )
 def test_a_later_request_has_the_later_name(clocks: list[int], known: list[str]) -> None:
     found = names(clocks, known)
-    assert sorted(found, key=lambda run: order_of(0, run)) == found
+    assert sorted(found, key=lambda run: rank_run(0, run)) == found
 
 
 def test_a_request_at_a_new_instant_has_that_instant() -> None:

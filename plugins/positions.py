@@ -1,4 +1,4 @@
-"""The batches that a sink keeps until the next commit. Each is stored together with its position."""
+"""Positions in sinks: how they are stored and compared, and the batches that wait to be stored with them."""
 
 from typing import Any
 
@@ -10,6 +10,16 @@ MOST = 10_000
 """A sink asks for a commit at this many records. Even a small record may take 2 KB of memory."""
 LARGE = 8_000_000
 """A sink also asks for a commit at this many bytes."""
+
+
+def encode_position(position: Position) -> str:
+    """Encode a position or a cursor as JSON. Equal values give equal text, so a server can compare them."""
+    return msgspec.json.encode(position, order="deterministic").decode()
+
+
+def is_same_position(first: Position, second: Position) -> bool:
+    """Tell whether a sink would store two positions as the same text. Unlike in Python, 1, 1.0 and true differ."""
+    return encode_position(first) == encode_position(second)
 
 
 class Step(msgspec.Struct):

@@ -1,0 +1,95 @@
+"""Decides which run replaces which. Every sink that can replace earlier runs asks `select_result`.
+
+Runs are ordered by generation, then by id. The published result consists of runs of the newest generation that has a
+complete run. It begins with the last complete run that replaces earlier ones, and includes the appending runs after it.
+Older runs are *superseded*: a sink may delete their records. An incomplete run that replaces earlier ones is visible
+only while no run is complete.
+"""
+
+import enum
+from collections.abc import Iterable
+from typing import Any, NamedTuple, Protocol
+
+from collect_node.plugin import RunSummary, ordering
+
+RunRank = tuple[int, Any, str]
+
+
+class FinishedRun(Protocol):
+    """A run that was handed to `Sink.publish`. The members are those of `RunSummary`."""
+
+    @property
+    def run(self) -> str: ...
+    @property
+    def generation(self) -> int: ...
+    @property
+    def complete(self) -> bool: ...
+    @property
+    def replaces(self) -> bool: ...
+
+
+class PublishedResult(NamedTuple):
+    """The runs that readers see. `runs`: their ids, oldest first. `floor`: runs that rank below it are superseded."""
+
+    runs: list[str]
+    generation: int
+    complete: bool
+    floor: RunRank | None
+
+    def supersedes(self, generation: int, run: str) -> bool:
+        return self.floor is not None and rank_run(generation, run) < self.floor
+
+
+class Publication(enum.Enum):
+    """What a sink does with the records of a run."""
+
+    APPEND = "add them to the result"
+    REPLACE = "replace the result by them"
+    DEFER = "keep them hidden until the run is complete"
+    LATE = "a newer run was published first"
+
+
+def rank_run(generation: int, run: str) -> RunRank:
+    """Return the key that sorts runs from old to new."""
+    return (generation, ordering.to_sort_key(run), run)
+
+
+def select_result(finished: Iterable[FinishedRun]) -> PublishedResult:
+    """Select the runs that make up the published result."""
+    runs = sorted(finished, key=lambda run: rank_run(run.generation, run.run))
+    complete = [run for run in runs if run.complete]
+    floor: RunRank | None = None
+    if complete:
+        generation = complete[-1].generation
+        base = [run for run in complete if run.replaces and run.generation == generation][-1:]
+        floor = rank_run(generation, base[0].run) if base else (generation, (-1,), "")
+        appended = [run for run in runs if run.generation == generation and not run.replaces]
+        runs = base + [run for run in appended if rank_run(generation, run.run) > floor]
+    else:
+        runs = runs[max((index for index, run in enumerate(runs) if run.replaces), default=0) :]
+    if not runs:
+        return PublishedResult([], 0, complete=False, floor=None)
+    is_complete = all(run.complete for run in runs)
+    return PublishedResult([run.run for run in runs], runs[-1].generation, is_complete, floor)
+
+
+def decide_publication(run: RunSummary, previous: tuple[int, str] | None) -> Publication:
+    """Apply `select_result` in a sink that merges all runs into one table, and remembers only the last of them.
+
+    Args:
+        run: The run to publish.
+        previous: The generation and id of the run that was published last, if there is one. It stands for the whole
+            table. It may be `run` itself, which is then published again with more shards.
+
+    """
+    if previous is None:
+        return Publication.REPLACE if run.replaces else Publication.APPEND
+    if previous == (run.generation, run.run):
+        return Publication.APPEND
+    table = RunSummary(task=run.task, generation=previous[0], run=previous[1], replaces=True)
+    result = select_result([table, run])
+    if result.supersedes(run.generation, run.run):
+        return Publication.LATE
+    if result.supersedes(*previous):
+        return Publication.REPLACE
+    return Publication.APPEND if len(result.runs) == 2 else Publication.DEFER
