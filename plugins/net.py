@@ -18,8 +18,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from collect_node import plugin
-from collect_node.plugin import CollectError, Permanent, Retryable
+from collect_node.plugin import CollectError, Permanent, Retryable, context
 from collect_node.plugin.hosts import InvalidHost, normalize_host
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -95,7 +94,7 @@ class NetworkRules:
         proxy: str = "",
         no_proxy: Iterable[str] = (),
         ca_file: Path | str | None = None,
-        max_download: int = plugin.MAX_DOWNLOAD,
+        max_download: int = context.MAX_DOWNLOAD,
     ) -> None:
         self.allow = tuple(ipaddress.ip_network(network) for network in allow)
         self.deny = tuple(ipaddress.ip_network(network) for network in deny)
@@ -153,7 +152,7 @@ class NetworkRules:
         )
 
     async def check_host(self, host: str, port: int) -> list[str]:
-        """For plugins that open their own connections; see `collect_node.plugin.Network`.
+        """For plugins that open their own connections; see `collect_node.plugin.context.Network`.
 
         A driver may take any address, so all addresses must be allowed.
         """
@@ -178,7 +177,7 @@ def require_valid_host(host: str) -> None:
         raise Permanent(f"{error}, so no connection is made", code="network") from None
 
 
-async def address_of(network: plugin.Network | None, host: str, port: int) -> str:
+async def address_of(network: context.Network | None, host: str, port: int) -> str:
     """A checked address to give a driver in place of the name. With several, picks the first that connects."""
     if network is None:
         return host

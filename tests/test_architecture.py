@@ -3,11 +3,16 @@
 import ast
 import functools
 import graphlib
+import re
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import get_type_hints
 
 import pytest
+
+from collect_node.plugin import Sink, Source, Transform
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "tui")
@@ -29,7 +34,7 @@ ROOMS = (
 """A room may import what stands before it, never what stands after it."""
 
 LAYERS = {
-    "collect_node": ("collect_node", "aiohttp", "msgspec", "yarl"),
+    "collect_node": ("collect_node", "aiohttp", "msgspec", "yarl", "typing_extensions"),  # the last for mypy only
     "gossip": ("gossip", "msgspec"),
     "sharding": ("sharding", "gossip", "msgspec", "xxhash"),
     "state": ("state", "sharding", "gossip", "cryptography", "pycrdt", "pyroaring", "msgspec", "xxhash"),
@@ -196,24 +201,41 @@ def test_the_tui_speaks_http_only() -> None:
 
 
 def test_the_plugin_example_needs_the_api_only() -> None:
-    """A third party's package builds on `collect_node.plugin` (in its tests, on `collect_node.plugin.testing` too)."""
-    known = (
-        "collect_node.plugin",
-        "collect_node.plugin.options",
-        "collect_node.plugin.ordering",
-        "collect_node.plugin.testing",
-        "plugins.registry",
-        "collect_example",
-        "msgspec",
-        "pytest",
-    )
-    for path in sources(EXAMPLE):
+    """A third party's package builds on `collect_node.plugin` alone."""
+    known = ("collect_node.plugin", "collect_example", "plugins.starter", "msgspec", "pytest")
+    for path in sources(EXAMPLE) + sources(ROOT / "plugins" / "starter"):
         wrong = [
             f"{m}.{n}"
             for m, n in imports(path)
             if m.split(".")[0] not in STDLIB and not below(f"{m}.{n}", known)
         ]
         assert not wrong, f"{label(path)} imports {wrong}"
+
+
+def test_no_member_of_a_plugin_is_looked_up_by_name() -> None:
+    """The base classes declare every member with its default, so that mypy checks each use."""
+    members = {
+        name for base in (Source, Sink, Transform) for name in [*dir(base), *get_type_hints(base)]
+    } - set(dir(object)) | {"find_ignored"}
+    wrong = [
+        f"{label(path)}:{call.lineno}"
+        for package in ("collect_node", "node", "plugins")
+        for path in sources(ROOT / package)
+        for call in ast.walk(ast.parse(path.read_bytes()))
+        if isinstance(call, ast.Call) and ast.unparse(call.func) in ("getattr", "hasattr", "setattr")
+        if ast.unparse(call.args[1]).strip("'") in members
+        or re.search(r"\b(plugin|source|collector|sink|transform)\b", ast.unparse(call.args[0]))
+    ]
+    assert not wrong
+
+
+def test_importing_the_contract_loads_only_msgspec() -> None:
+    script = (
+        "import sys; old = {*sys.modules}; import collect_node.plugin.testing; print(*{*sys.modules} - old)"
+    )
+    loaded = subprocess.check_output([sys.executable, "-c", script], cwd=ROOT, text=True).split()
+    packages = {name.partition(".")[0] for name in loaded if not name.startswith("_")}
+    assert packages - STDLIB <= {"collect_node", "msgspec", "typing_extensions"}
 
 
 @pytest.mark.parametrize("folder", [*PACKAGES, "tests", "examples"])

@@ -20,21 +20,17 @@ class Roots(Protocol):
     """The folders that plugins may use. Paths have the form `root:relative`; without a root the root is `default`."""
 
     def resolve(self, path: str) -> Path:
-        """The absolute path. Raises Permanent (code "path") if the root is unknown or the path leaves it."""
-        ...
+        """Return the absolute path. Raises Permanent (code "path") if the root is unknown or the path leaves it."""
 
     def open_tree(self, path: str) -> tuple[Tree, str]:
-        """The folder of the root, and the path in it. The tree never follows a link out of the root.
-
-        Raises Permanent (code "path") if the root is unknown.
-        """
-        ...
+        """Return the root as a `Tree`, which no link can lead out of, and the path in it. Raises as `resolve`."""
 
 
 class Metrics(Protocol):
     """Counters of a plugin. The node's metrics show them under the plugin's name."""
 
-    def count(self, name: str, amount: int = 1) -> None: ...
+    def count(self, name: str, amount: int = 1) -> None:
+        """Add `amount` to the counter with this name."""
 
 
 class RaiseAlert(Protocol):
@@ -48,9 +44,10 @@ async def _ignore_alert(text: str, *, critical: bool = False) -> None:
 
 
 class Budget(Protocol):
-    """The rate limit of this shard. A collector with `budgeted = True` awaits it before each request."""
+    """The rate limit of this shard. A source with `limits_own_rate` awaits it before each request."""
 
-    async def take(self, amount: float = 1) -> None: ...
+    async def take(self, amount: float = 1) -> None:
+        """Wait until the rate limit allows `amount` more requests."""
 
 
 class Permit(msgspec.Struct):
@@ -63,40 +60,34 @@ class Network(Protocol):
     """The `[network]` rules of the node, for plugins that open their own connections."""
 
     async def check_host(self, host: str, port: int) -> Sequence[str]:
-        """Call it before you connect. Raises Permanent (code "network") if the rules refuse an address of the host, and
-        Retryable (code "unreachable") if the host has none.
+        """Resolve a host and check its addresses. Connect to one of those returned: another look-up may differ.
 
-        Connect to one of the returned addresses: the next look-up of the name may return different ones.
-        `plugins.net.address_of` chooses one.
+        Raises Permanent (code "network") if the rules refuse an address, and Retryable (code "unreachable") if the host
+        has none.
         """
-        ...
 
 
 class Settings(Protocol):
     """Values that admins set with `collect config set plugins.PLUGIN.NAME VALUE`. Only a node has settings."""
 
     async def get(self, name: str) -> Any:
-        """The JSON value, or None."""
-        ...
+        """Return the JSON value of a setting, or None if it is not set."""
 
     def watch(self, name: str) -> AsyncIterator[Any]:
-        """Yields the value now, and again after each change."""
-        ...
+        """Yield the value now, and again after each change."""
 
 
 class Resources(Protocol):
     """The limits that all tasks of a tenant share, on all nodes. Only a node has them."""
 
     def allocate(self, key: str) -> AbstractAsyncContextManager[Permit]:
-        """Wait for a permit of `concurrency.KEY` and a turn of `rates.KEY`. The end of the block releases the permit.
+        """Wait for a permit of `concurrency.KEY` and a token of `rates.KEY`. The end of the block frees the permit.
 
         Raises Retryable (code "rate") if the key has neither setting, or if the mesh has no majority.
         """
-        ...
 
     async def status(self) -> list[dict[str, Any]]:
-        """The limits of the tenant and their use, as `GET /v1/resources` gives them."""
-        ...
+        """Return the limits of the tenant and their use, as `GET /v1/resources` gives them."""
 
 
 class HeldLock(Protocol):
@@ -107,11 +98,9 @@ class HeldLock(Protocol):
     @property
     def lost(self) -> bool:
         """Whether the lock could not be renewed in time. Another holder may have it now."""
-        ...
 
     def require_held(self) -> None:
-        """Raises Retryable (code "lock-lost") if the lock is lost. Call it before each step that the lock protects."""
-        ...
+        """Raise Retryable (code "lock-lost") if the lock is lost. Call it before each step that the lock protects."""
 
 
 class Locks(Protocol):
@@ -127,13 +116,14 @@ class Locks(Protocol):
     def hold(
         self, name: str, *, ttl: float = 30.0, wait: float | None = None
     ) -> AbstractAsyncContextManager[HeldLock]:
-        """Take the lock, hold it during the block, then free it.
+        """Take the lock, hold it during the block, then free it. Raises Retryable (code "lock-lost") if it was lost.
 
-        `ttl`: seconds after which an unrenewed lock expires. `wait`: seconds to wait for the lock, None: no limit;
-        after that Retryable (code "locked") is raised. If the lock is lost during the block, the end of the block
-        raises Retryable (code "lock-lost").
+        Args:
+            name: The name of the lock.
+            ttl: Seconds after which the lock expires if it is not renewed.
+            wait: Seconds to wait for it before Retryable (code "locked") is raised. None: no limit.
+
         """
-        ...
 
 
 class Cache(Protocol):
@@ -147,14 +137,12 @@ class Cache(Protocol):
     """
 
     async def get(self, kind: str, keys: Sequence[str], *, durable: bool = False) -> dict[str, bytes]:
-        """The entries that were found."""
-        ...
+        """Return the entries of those keys that are in the cache."""
 
     async def put(
         self, kind: str, entries: Mapping[str, bytes], *, ttl: float, durable: bool = False
     ) -> None:
         """Keep the entries for `ttl` seconds. A value above 3 MiB is not kept."""
-        ...
 
 
 class _NoCache:
@@ -177,18 +165,22 @@ class Program(msgspec.Struct, frozen=True):
 
 
 class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
-    """What the node passes to a plugin's `initialize`.
+    """What the node passes to a plugin's `initialize`. Outside of a node, the optional services may be None.
 
-    `options`: an instance of the plugin's `OptionsT`, with secrets resolved to plain strings. `known`: for transforms,
-    stream -> the fields that published runs have `found`. `http`: returns the
-    pooled aiohttp.ClientSession, which enforces the `[network]` rules; None if the host has no HTTP. `network`: these
-    rules for other connections; None: no rules. `locks`: named locks; None if the host has none. `clock`: returns
-    seconds since the epoch. `log(event, **fields)`: writes a structured log line.
-    `isolated`: the task belongs to a tenant that must reach nothing but `roots`, `http` and `network`.
-    `permit`: for the source of a task with a `rate_key`. Send each request inside `async with context.permit()` to
-    respect the target's concurrency limit. The permit takes from `budget` automatically.
-    `secrets`: the secrets in `options`. A plugin whose server may repeat them must keep them out of its records.
-    `max_download`: the most bytes that the plugin may copy from one response into a temporary file.
+    Attributes:
+        options: An instance of the plugin's `Options`, with the values of secrets filled in.
+        clock: Returns the seconds since the epoch.
+        log: `log(event, **fields)` writes a structured log line.
+        http: Returns the shared aiohttp.ClientSession, which enforces the `[network]` rules.
+        network: These rules, for other connections.
+        programs: The programs that the plugin may start, by name.
+        known_fields: For transforms: stream -> the fields that published runs have reported as `new_fields`.
+        isolated: The task belongs to a tenant that must reach nothing but `roots`, `http` and `network`.
+        secrets: The secrets in `options`. A plugin whose server may repeat them must keep them out of its records.
+        max_download: The most bytes that the plugin may copy from one response into a temporary file.
+        permit: Set for the source of a task with a `rate_key`. Send each request inside `async with context.permit()`
+            to respect the target's concurrency limit. The permit also takes from `budget`.
+
     """
 
     options: Any

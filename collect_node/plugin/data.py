@@ -18,27 +18,26 @@ Record = dict[str, Any]
 float holds is a `decimal.Decimal`."""
 
 Position = Any
-"""Where a shard can resume: a JSON value that its collector orders. None: nothing yet."""
+"""Where a shard can resume: a JSON value that its source orders. None: nothing yet."""
 
 Token = tuple[int, str, int]
-"""`(epoch, node id, boot)`: the fencing token of leases and commits. Tokens compare as tuples; the larger is newer.
-"""
+"""`(epoch, node id, boot)`: the fencing token of leases and commits. The larger tuple is newer."""
 
 MAX_VERIFIED_ROWS = 100_000
-"""Rows of a table or collection that `VerifiableSink.verify_published` counts at most. That takes about 10 ms."""
+"""Rows of a table or collection that `Sink.verify_published` counts at most. That takes about 10 ms."""
 _SHORT_NUMBER = re.compile(r"-?\d{1,4}")
 """Such a number occurs by chance in times and error messages."""
 
 
 class Effect(enum.Enum):
-    """How often a sink stores a record, or a collector delivers it, even if nodes die."""
+    """How often a sink stores a record, or a source delivers it, even if nodes die."""
 
     EXACTLY_ONCE = "exactly once"
     AT_LEAST_ONCE = "at least once"
 
 
 class Rejected(msgspec.Struct, frozen=True):
-    """A record that the collector could not read. It becomes a dead letter."""
+    """A record that could not be read. It becomes a dead letter with its `raw` form, a `reason` and a short `code`."""
 
     raw: Any
     reason: str
@@ -46,11 +45,15 @@ class Rejected(msgspec.Struct, frozen=True):
 
 
 class Dropped(msgspec.Struct, frozen=True, array_like=True):
-    """Source records that the collector left out of a batch.
+    """Records that a source or transform left out of a batch.
 
-    `reason`: a short phrase that stays the same, such as "no value in 'day'". `example`: a value that shows why.
-    `expected`: the task asked for this, for example with the bounds of its range. If a run has unexpected drops and no
-    records, it fails and shows the reason, and nothing is published.
+    Attributes:
+        reason: A short phrase that is always the same, such as "no value in 'day'".
+        count: How many records.
+        example: A value that shows why.
+        expected: The task asked for this, for example with its range. A run that has unexpected drops and no records
+            fails with the reason, and is not published.
+
     """
 
     reason: str
@@ -60,15 +63,21 @@ class Dropped(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Batch(msgspec.Struct):
-    """The records of the source positions `(start, end]`.
+    """The records of the source positions `(start, end]`: `Batch("", [{"id": 1}, {"id": 2}], None, 2)`.
 
-    `records` may be empty; the batch still moves the position. `bytes`: approximate size in the source. `rejected`:
-    records that the collector could not read. `dropped`: records that it left out. `high`: the highest value of the
-    incremental field, in the form of `collect_node.plugin.ordering`, if the records have it in another form.
-    `fields`: field
-    name -> type, as in `Stream`, for fields whose JSON values do not show it, such as times. Sinks use it to choose the
-    types of columns. A batch with `fields`, without records and with `end == start` announces an empty stream; a type
-    may then be "" for unknown.
+    Attributes:
+        stream: The table, collection or queue that they come from; "" if the source has only one.
+        records: May be empty. The batch still moves the position.
+        start: The `end` of the previous batch. For the first batch, `CollectContext.resume`.
+        end: The position after the last record.
+        bytes: The approximate size in the source. The node commits after 64 MB at the latest.
+        rejected: Records that could not be read.
+        dropped: Records that were left out.
+        max_cursor: The highest value of the incremental field, if the records have it in a form that `ordering` cannot
+            compare.
+        fields: Field -> type, as in `Stream`, where the JSON values do not show it, as for times. Sinks choose column
+            types by it. With no records and `end == start`, it announces an empty stream; a type may then be "".
+
     """
 
     stream: str
@@ -83,7 +92,10 @@ class Batch(msgspec.Struct):
 
 
 class Range(msgspec.Struct, frozen=True, kw_only=True):
-    """A half-open range `[from, to)` of one field. Bounds: RFC 3339 instants in UTC, numbers or strings."""
+    """The range `[from_, to)` of a field. Bounds are RFC 3339 instants in UTC, numbers or strings.
+
+    `step` is the size of one shard, as for `ordering.split_range`.
+    """
 
     field: str
     from_: Any = msgspec.field(name="from")
@@ -92,11 +104,14 @@ class Range(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Since(msgspec.Struct, frozen=True):
-    """The lower bound of an incremental run: `field` > `value`, or >= if `inclusive`. `value` None: everything.
+    """The lower bound of an incremental run.
 
-    `keyed`: every sink recognises records by a key, so collecting a record again is harmless.
+    Attributes:
+        field: The cursor field; "" for a source that `resumes_last_run`.
+        value: Collect the records above this value; None: all. If `field` is "", the position where the last run ended.
+        inclusive: Also collect the records that equal `value`.
+        keyed: Every sink recognises records by a key, so collecting a record again does no harm.
 
-    For a collector that `continues`, `field` is "" and `value` is the position at which the last run ended.
     """
 
     field: str
@@ -106,11 +121,16 @@ class Since(msgspec.Struct, frozen=True):
 
 
 class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """One shard of a run. `key`: unique within the run and safe as a file name ([A-Za-z0-9._-], 1 to 64 characters).
+    """One shard of a run, as `Source.plan` returns it.
 
-    `start`, `end`: the positions that the shard covers. None: from the beginning, to the end of the source.
-    `affinity`: shards with the same value run best on one node, for example all shards that read one host.
-    `weight`: relative amount of work. `covers`: the half-open part `[from, to)` of the requested range.
+    Attributes:
+        key: Unique within the run. 1 to 64 characters of `A-Za-z0-9._-`.
+        start: The position at which the shard begins. None: the beginning of the source.
+        end: The position at which it ends. None: the end of the source.
+        affinity: Shards with the same value run best on one node, for example all shards that read one host.
+        weight: The amount of work, relative to the other shards.
+        covers: The part `[from, to)` of the requested range that the shard collects.
+
     """
 
     key: str
@@ -122,18 +142,20 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """What a run asks its collector for.
+    """What a run asks its source for. `task` and `run` are ids.
 
-    `range` is set in range mode, `since` in incremental mode, neither in full mode. `ranges`: the parts of the
-    range that are still missing; plan shards for these only. `hints`: `shards` (int, the desired number of
-    shards), `record_bytes` (mean record size in past runs).
+    Attributes:
+        mode: "full", "range" or "incremental".
+        range: Set in mode "range".
+        ranges: The parts of `range` that are still missing. Plan shards only for these.
+        since: Set in mode "incremental".
+        hints: "shards": the desired number of shards. "record_bytes": the mean record size in past runs.
+        source_state: The latest value of each key that published runs have set in `Source.source_state`. If it is not
+            empty, an empty `ranges` means that no part is missing.
+        replaced_positions: Set for the plan of a full run without `source_state`: shard key -> final position in the
+            published run that it will replace. That run may have had other options. Empty if it was pruned; None if
+            nothing was published since the task last started over.
 
-    `notes`: what earlier published runs have noted about the source (see `Collector`), the latest for each name.
-    If there are any, an empty `ranges` means that no part is missing.
-
-    `replaced`: for the plan of a full run without `notes`, the final position of each shard of the published run that
-    it will replace, by shard key. Unlike `notes`, this survives a change of the task, so that run may have had other
-    options. It is empty if that run was pruned, and None if nothing was published since the task last started over.
     """
 
     task: str
@@ -148,11 +170,15 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
-    """One shard to collect. `resume`: the position to continue after. `token`: the fencing token of the shard's
-    lease.
+    """The `shard` to collect, and the `request` of its run.
 
-    `batch_records`, `batch_bytes`: aim for batches of about this size, whichever limit is reached first.
-    `structs`: the records are only encoded, so the collector may give a `msgspec.Struct` in place of each dict.
+    Attributes:
+        resume: The position to continue after. None: start at the beginning of the shard.
+        token: The fencing token of the shard's lease.
+        batch_records: End a batch at about this many records.
+        batch_bytes: End it earlier if it reaches about this many bytes.
+        accepts_structs: The records are only encoded, so each may be a `msgspec.Struct` instead of a dict.
+
     """
 
     request: CollectRequest
@@ -182,14 +208,19 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
 
 class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
-    """The shard whose records a sink takes.
+    """The shard whose records a sink takes. `task` and `run` are ids, and `shard` is the key of the shard.
 
-    `task`, `generation`: the owner of the result. The generation rises when a changed task starts over. Its first
-    complete run then replaces the published result. `key`: the fields that identify a record; empty: none.
-    `mode`: upsert, append or replace. `fields`: the desired columns in order; empty: take them from the records.
-    `resume`: the position that the shard has last reported. A sink that cannot store positions returns it from `open`.
-    `replaces`: when the run is published, it will replace the earlier runs.
-    `consumed`: another program removes records once they are visible, so their absence is not a loss.
+    Attributes:
+        token: The fencing token of the shard's lease.
+        stream: The `stream` that the task file gives the source, if any.
+        generation: Rises when a changed task starts over. Its first complete run then replaces the published result.
+        key: The fields that identify a record; empty if there are none.
+        mode: "append", "upsert" or "replace".
+        fields: The desired columns, in order. If it is empty, take them from the records.
+        resume: The position that the shard has last reported to the mesh. It may be behind the sink's own.
+        replaces: When the run is published, it will replace the earlier runs.
+        consumed: Another program removes records once they are visible, so their absence is not a loss.
+
     """
 
     task: str
@@ -207,10 +238,14 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """A run to publish. `shards`: the keys of its finished shards. `replaces`: the run replaces the earlier runs.
+    """A run to publish. The attributes that are not listed are those of `SinkContext`.
 
-    `complete` False: other shards of the run are still missing. It may be published again with more shards.
-    `key`: the fields that identify a record, if the sink upserts.
+    Attributes:
+        shards: The keys of its finished shards.
+        records: How many records these have.
+        complete: False if other shards are still missing. The run may then be published again with more shards.
+        key: The fields that identify a record, if the sink upserts.
+
     """
 
     task: str
@@ -227,8 +262,12 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
 class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):
     """What a sink remembers of a task.
 
-    `identity`: the text of the last `write_identity`. `generation`, `run`: the newest published run; `run` is "" if
-    there is none. `lists_old_runs` False: runs from before the sink became a `VerifiableSink` have left no trace.
+    Attributes:
+        identity: The text of the last `write_identity`.
+        generation: The generation of the newest published run.
+        run: The id of that run; "" if there is none.
+        lists_old_runs: False if runs from before the sink became `verifiable` have left no trace.
+
     """
 
     identity: str = ""
@@ -238,10 +277,13 @@ class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
-    """One table, collection or queue that a source offers, as `Collector.discover` returns it.
+    """One table, collection or queue that a source offers, as `Source.discover` returns it.
 
-    `fields`: field name -> type in plain words, such as "text" or "number". `key`: the fields that identify a record.
-    `records`: about how many there are; None if the source does not know.
+    Attributes:
+        fields: Field -> type in plain words, such as "text" or "number".
+        key: The fields that identify a record.
+        records: About how many there are; None if the source does not know.
+
     """
 
     name: str
@@ -251,10 +293,14 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Erasure(msgspec.Struct, frozen=True, kw_only=True):
-    """The records of `task` whose `field` has one of the `values`, or is a time earlier than `before`.
+    """Selects the records of `task` that a sink must delete, by their `field`: a person's records, or expired ones.
 
-    Values are compared as exact text: "7" finds 7, but not "007". `before`: RFC 3339 in UTC. `plan`: only count.
-    `counted_positions`: the numbers in the source's positions count bytes, records or pages, so they are not values.
+    Attributes:
+        values: Select the records with one of these values, compared as exact text: "7" finds 7, but not "007".
+        before: Instead, select the records with an earlier time than this one, which is RFC 3339 in UTC.
+        plan: Only count the records.
+        counted_positions: See `Source`.
+
     """
 
     task: str
@@ -278,9 +324,7 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
         return self.occurs_in(position, numbers=not self.counted_positions) or self.occurs_in(cursor)
 
     def occurs_in(self, data: Any, *, numbers: bool = True) -> bool:
-        """Check whether a value occurs anywhere in JSON data, also as a whole word of a text. `numbers`: or as a
-        number.
-        """
+        """Check whether a value occurs in JSON data: as a text, a whole word of one or, with `numbers`, a number."""
         if isinstance(data, dict | list | tuple):
             parts = [*data, *data.values()] if isinstance(data, dict) else data
             return any(self.occurs_in(part, numbers=numbers) for part in parts)
@@ -300,5 +344,5 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def cutoff_day(self) -> str:
-        """For stores that compare times as text. Any text below this is earlier than `before`, in any time zone."""
+        """A date for stores that compare times as text. Any text below it is earlier than `before`, in any zone."""
         return str(dt.date.fromisoformat(self.before[:10]) - dt.timedelta(days=1))

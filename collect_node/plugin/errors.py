@@ -16,10 +16,15 @@ class CollectError(Exception):
 
 
 class Retryable(CollectError):
-    """A temporary failure. The shard is retried after `after` seconds, or else as the task's retry policy says.
+    """A temporary failure. The shard is retried as the task's retry policy says.
 
-    `patience`: the source is working but asks the caller to come back later. The shard is then retried until it has
-    made no progress for that many seconds, however many attempts this takes.
+    Args:
+        message: What has failed.
+        after: Seconds to wait before the next attempt, instead of the delay of the policy.
+        give_up_after: For a source that works, but asks the caller to come back later. The shard is then retried until
+            it has made no progress for this many seconds, however many attempts that takes.
+        code: A short, stable word to filter errors by.
+
     """
 
     code = "retryable"
@@ -29,16 +34,16 @@ class Retryable(CollectError):
         message: str,
         *,
         after: float | None = None,
-        patience: float | None = None,
+        give_up_after: float | None = None,
         code: str | None = None,
     ) -> None:
         super().__init__(message, code=code)
         self.after = after
-        self.patience = patience
+        self.give_up_after = give_up_after
 
 
 class Permanent(CollectError):
-    """A permanent failure. The shard fails with this message and is not retried."""
+    """A failure that a person must fix; the message should say how. The shard fails and is not retried."""
 
     code = "permanent"
 

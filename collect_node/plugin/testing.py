@@ -6,7 +6,7 @@
     await check_transform(MyTransform, options, records)
 
 They raise AssertionError with the rule that the plugin breaks. They use the plugin as a node does: a fresh instance
-for each plan, shard and publish, options as an instance of `OptionsT`, positions and plans encoded as JSON.
+for each plan, shard and publish, options as an instance of `Options`, positions and plans encoded as JSON.
 
 A plugin that reads or writes files needs `roots`. One that uses `context.http` needs `http`, a function that returns an
 open aiohttp.ClientSession.
@@ -188,7 +188,7 @@ async def check_failure(
             await suite.collect_batches(plan, None, 1000)
     except CollectError as error:
         return error
-    raise AssertionError("the source cannot be read, but the collector raises nothing")
+    raise AssertionError("the source cannot be read, but it raises nothing")
 
 
 async def check_transform(

@@ -118,7 +118,11 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         ),
     ] = None
     batch_records: Annotated[
-        Count | None, about("Records that are read and written together. By default 2000.", 500)
+        Count | None,
+        about(
+            "Records that are read and written together. By default 500 for CSV, JSON and SQL, otherwise 2000.",
+            5000,
+        ),
     ] = None
     batch_bytes: Annotated[Bytes | None, about("The size of a batch. By default 1 MiB.", "4MiB")] = None
 

@@ -14,7 +14,7 @@ from typing import Annotated, Any
 import msgspec
 import psutil
 
-from collect_node.plugin import MAX_DOWNLOAD
+from collect_node.plugin.context import MAX_DOWNLOAD
 from collect_node.plugin.options import about
 from collect_node.schema.cluster import NODE_ROLES
 from node.config import values as v

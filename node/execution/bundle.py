@@ -78,7 +78,7 @@ class BundleRun:
         self._sink, self._sink_setup = plugins.sink_setup(0)
         self._source_setup = plugins.source_setup()[1]
         self._to_open = plugins.sink_context(0)
-        self._to_collect = plugins.collect_context(None)
+        self._to_collect = plugins.collect_context(self._collector, None)
         self._to_publish = plugins.summary(0, ("0",), 0)
         self._committed = _EMPTY
         self._began = host.monotonic()

@@ -362,7 +362,7 @@ def _check(plans: Sequence[ShardPlan]) -> None:
 class Failure(msgspec.Struct, frozen=True):
     """What went wrong in a job.
 
-    `after`, `patience`: as in `collect_node.plugin.Retryable`. `expected`: the plugin raised the error on purpose.
+    `after`, `patience`: the two times of a `Retryable`. `expected`: the plugin raised the error on purpose.
     """
 
     code: str
@@ -381,7 +381,7 @@ def failure(error: BaseException, step: str, secrets: Iterable[str]) -> Failure:
     text = f"{step}: {_text(error)}" if step else _text(error)
     message = clean(scrub(text, secrets))[:LONGEST_MESSAGE]
     match error:
-        case Retryable(after=after, patience=patience):
+        case Retryable(after=after, give_up_after=patience):
             return Failure(error.code, message, retryable=True, after=after, patience=patience)
         case PositionMoved():
             return Failure(error.code, message, retryable=True)

@@ -179,7 +179,8 @@ class Pipeline:
             self.progress.position = resume
         self._step = self._source_step
         self._collector = collector = await self._plugins.collector()
-        stream = collector.collect(self._plugins.collect_context(resume, structs=self._sinks.accepts_structs))
+        context = self._plugins.collect_context(type(collector), resume, structs=self._sinks.accepts_structs)
+        stream = collector.collect(context)
         try:
             while (batch := await self._next(stream)) is not None:
                 await self._take(batch)
@@ -228,7 +229,7 @@ class Pipeline:
                     f"the shard has read more than the tenant's quota of {quota:,} bytes; it continues when the "
                     "quotas storage and bytes_per_day allow it",
                     after=_QUOTA_DELAY,
-                    patience=_QUOTA_PATIENCE,
+                    give_up_after=_QUOTA_PATIENCE,
                     code="quota",
                 )
 
@@ -271,6 +272,12 @@ class Pipeline:
         self.progress.lap(stage, self._now())
 
     def _check_chain(self, batch: Batch) -> None:
+        if self._fresh and batch.records and batch.start is None and self._read_to is not None:
+            raise Permanent(
+                f"faulty plugin: it starts over instead of continuing after {self._read_to!r}, so records would be "
+                "stored twice; use context.resume, or subclass RecordSource",
+                code="plugin",
+            )
         if not self._fresh and not same(batch.start, self._read_to):
             raise Permanent(
                 f"faulty plugin: a batch starts at {batch.start!r}, "

@@ -52,7 +52,7 @@ class ReleaseLock(Call[Lock], name="lock.release"):
 
 
 class ReadCache(Call[dict[str, bytes]], name="cache.get"):
-    """See `collect_node.plugin.Cache.get`."""
+    """See `collect_node.plugin.context.Cache.get`."""
 
     tenant: str
     kind: str
@@ -61,7 +61,7 @@ class ReadCache(Call[dict[str, bytes]], name="cache.get"):
 
 
 class WriteCache(Call[None], name="cache.put"):
-    """See `collect_node.plugin.Cache.put`."""
+    """See `collect_node.plugin.context.Cache.put`."""
 
     tenant: str
     kind: str
@@ -140,7 +140,7 @@ PLUGIN_CALLS = {
 
 
 class TenantCache(msgspec.Struct, frozen=True):
-    """See `collect_node.plugin.Cache`. `node.services.cache` answers its calls."""
+    """See `collect_node.plugin.context.Cache`. `node.services.cache` answers its calls."""
 
     ask: Ask
     tenant: str
@@ -166,7 +166,7 @@ class TenantCache(msgspec.Struct, frozen=True):
 
 
 class PluginSettings(msgspec.Struct, frozen=True):
-    """See `collect_node.plugin.Settings`."""
+    """See `collect_node.plugin.context.Settings`."""
 
     ask: Ask
     plugin: str

@@ -10,7 +10,8 @@ import uuid
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from collect_node.plugin import Metrics, Permanent, Retryable
+from collect_node.plugin import Permanent, Retryable
+from collect_node.plugin.context import Metrics
 from node.calls import Ask
 from node.clock import boottime
 from node.execution.plugin_calls import AcquireLock, ReleaseLock, RenewLock

@@ -8,27 +8,21 @@ from typing import Any, Protocol
 import msgspec
 
 from collect_node.plugin import (
-    MAX_DOWNLOAD,
-    NO_CACHE,
-    Budget,
     CollectContext,
     CollectRequest,
-    Metrics,
-    Network,
     Permanent,
     Plugin,
     PluginContext,
     Position,
-    Program,
     Retryable,
     RunSummary,
-    SecretHosts,
     ShardPlan,
     Sink,
     SinkContext,
     Source,
     Transform,
 )
+from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, Budget, Metrics, Network, Program, SecretHosts
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
 from node.core.protocol.jobs import DeadLetter, Job
@@ -221,7 +215,7 @@ class JobPlugins:
             raise Permanent(f"faulty plugin: they cannot be reported ({error})", code="plugin") from None
         except Refused as refused:
             raise Retryable(
-                f"cannot be stored: {refused}", patience=_LEDGER_PATIENCE, code="ledger"
+                f"cannot be stored: {refused}", give_up_after=_LEDGER_PATIENCE, code="ledger"
             ) from None
         return True
 
@@ -240,9 +234,11 @@ class JobPlugins:
             replaced_positions=job.replaced,
         )
 
-    def collect_context(self, resume: Position, *, structs: bool = False) -> CollectContext:
-        """`structs`: all sinks accept structs in place of dicts."""
-        records, size = self.batch_limits()
+    def collect_context(
+        self, source: type[Source], resume: Position, *, structs: bool = False
+    ) -> CollectContext:
+        """Build the argument of `Source.collect`. `structs`: all sinks accept structs in place of dicts."""
+        records, size = self._choose_batch_size(source)
         return CollectContext(
             request=self.request(),
             shard=self.job.plan or _WHOLE,
@@ -287,10 +283,10 @@ class JobPlugins:
             consumed=self.spec.expect.consumed,
         )
 
-    def batch_limits(self) -> tuple[int, int]:
-        """The batch size to aim for, as (records, bytes)."""
+    def _choose_batch_size(self, source: type[Source]) -> tuple[int, int]:
+        """Return the batch size to aim for, as (records, bytes)."""
         limits = self.spec.limits
-        records = limits.batch_records or 2000
+        records = limits.batch_records or source.default_batch_records
         if self.budgeted:
             records = max(1, min(records, int((self.job.rate or 0) * _SLICE)))
         size = limits.batch_bytes or 1 << 20

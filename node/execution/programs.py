@@ -3,7 +3,7 @@
 import shutil
 from pathlib import Path
 
-from collect_node.plugin import Program
+from collect_node.plugin.context import Program
 from node.config.config import Config
 from plugins.bridges.process import search_path
 

@@ -16,7 +16,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from collect_node.plugin import Program, Retryable
+from collect_node.plugin import Retryable
+from collect_node.plugin.context import Program
 from collect_node.schema.access import TenantPolicy
 from node.calls import Ask
 from node.core.protocol.jobs import UNLEASED, Bundle, BundleReport, Job, JobKey, Report

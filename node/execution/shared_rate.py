@@ -9,7 +9,8 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Budget, Permanent, Permit, Retryable
+from collect_node.plugin import Permanent, Retryable
+from collect_node.plugin.context import Budget, Permit
 from node.calls import Ask
 from node.clock import boottime
 from node.execution.plugin_calls import ListResources, ReadTargetLimits, RequestPermit, RequestTurn
@@ -119,7 +120,7 @@ def _cancelled() -> bool:
 
 
 class TenantResources(msgspec.Struct, frozen=True):
-    """See `collect_node.plugin.Resources`."""
+    """See `collect_node.plugin.context.Resources`."""
 
     ask: Ask
     tenant: str

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 import msgspec
 
-from collect_node.plugin import Program
+from collect_node.plugin.context import Program
 from node.calls import Ask, Call, R, decode_call
 from node.core.protocol.jobs import Bundle, Job, JobKey, Report
 from node.execution.bundle import BundleProgress

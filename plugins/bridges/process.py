@@ -17,7 +17,8 @@ from typing import IO, Annotated, Any, Self
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Program, Retryable
+from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
+from collect_node.plugin.context import Program
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import AnySecret, about
 

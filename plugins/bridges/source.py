@@ -36,7 +36,7 @@ from plugins.http.body import decode
 LARGEST_STATE = 256 << 10
 """Bytes. A state is part of a fact, and no fact may be larger than 1 MiB."""
 NEAR = 10.0
-"""The run starts within this many seconds after `warm`."""
+"""The run starts within this many seconds after `warm_up`."""
 _SORTED = msgspec.json.Encoder(order="deterministic")
 """Some taps print the fields in a different order at each start."""
 _KINDS = {"integer": "integer", "number": "number", "boolean": "boolean", "object": "json", "array": "json"}

@@ -106,7 +106,7 @@ def judge(answer: Answer, rules: Sequence[Rule], now: float) -> Literal["accept"
 def refusal(answer: Answer, action: Action, after: float | None = None) -> CollectError:
     code = f"http-{answer.status}"
     if action == "wait":
-        return Retryable(answer.words, after=after, patience=LONGEST_WAIT, code=code)
+        return Retryable(answer.words, after=after, give_up_after=LONGEST_WAIT, code=code)
     if action == "retry":
         return Retryable(answer.words, after=after, code=code)
     return Permanent(answer.words + _HINTS.get(answer.status, ""), code=code)

@@ -14,7 +14,8 @@ from urllib.parse import urlencode
 import msgspec
 from yarl import URL
 
-from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable, SecretHosts
+from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
+from collect_node.plugin.context import SecretHosts
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.hosts import is_allowed_host, normalize_host
 from plugins.http.body import Format, Unreadable, detect, read, unpack

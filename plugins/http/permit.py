@@ -4,7 +4,8 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from collect_node.plugin import Permit, PluginContext, Retryable
+from collect_node.plugin import PluginContext, Retryable
+from collect_node.plugin.context import Permit
 
 OVERLOADED = frozenset({408, 429, 502, 503, 504})
 

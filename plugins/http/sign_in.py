@@ -12,7 +12,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from yarl import URL
 
-from collect_node.plugin import Cache, Permanent, PluginContext
+from collect_node.plugin import Permanent, PluginContext
+from collect_node.plugin.context import Cache
 from collect_node.plugin.options import (
     AnySecret,
     InvalidOption,

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from urllib.parse import urlsplit
 
-from collect_node.plugin import CollectError, Network, Permanent, PluginOptions, Retryable
+from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
+from collect_node.plugin.context import Network
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url
 from plugins.net import certificate_error
 from plugins.option_decoding import find_nearest_name

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from collect_node.plugin import MAX_VERIFIED_ROWS, Position, RunSummary, SinkContext, SinkHistory
+from collect_node.plugin import Position, RunSummary, SinkContext, SinkHistory
+from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from plugins.mongodb.connection import INTERNAL
 from plugins.mongodb.staging import POSITIONS, PUBLISHED, RUNS, staging_collection
 

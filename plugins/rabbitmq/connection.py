@@ -6,7 +6,8 @@ import logging
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
-from collect_node.plugin import CollectError, Network, Permanent, PluginOptions, Retryable
+from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
+from collect_node.plugin.context import Network
 from collect_node.plugin.options import Secret, about, check_driver_url, require_package
 from plugins.net import address_of, certificate_error, enable_keepalive
 

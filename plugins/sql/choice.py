@@ -79,7 +79,7 @@ def _advice(column: Column, key: ordering.SortKey | None) -> str:
 
 
 class Sifted(NamedTuple):
-    """What becomes of some rows. `high`: as in `Batch`."""
+    """What becomes of some rows. `high`: see `Batch.max_cursor`."""
 
     records: list[Record]
     rejected: Sequence[Rejected] = ()

@@ -408,7 +408,7 @@ class Database(abc.ABC):
 
 def lock_wait_error(message: str) -> Retryable:
     """Return the error for a lock that another transaction holds. However often it comes, it is only a wait."""
-    return Retryable(message, code="busy", after=1.0, patience=LOCK_PATIENCE)
+    return Retryable(message, code="busy", after=1.0, give_up_after=LOCK_PATIENCE)
 
 
 def upserting(db: Database, columns: Sequence[str], key: Sequence[str]) -> str:

@@ -36,7 +36,6 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.boundary import Note, find_future_limit
-from plugins.files.reading.source import BATCH
 from plugins.sql import relation
 from plugins.sql.choice import INSTANTS, is_native
 from plugins.sql.connection import HARMLESS, SqlOptions, connected, paths
@@ -118,6 +117,7 @@ class SqlSource(Source[SqlSourceOptions]):
 
     modes = frozenset({"full", "incremental", "range"})
     operational_options = HARMLESS
+    default_batch_records = 500  # more do not fit into the cache of a core
     list_paths = staticmethod(paths)
 
     async def initialize(self, context: PluginContext) -> None:
@@ -217,7 +217,7 @@ class SqlSource(Source[SqlSourceOptions]):
         fields = {name: column.kind for name, column in one.columns.items() if column.kind}
         position = context.resume
         low = context.shard.start if position is None else position
-        async for portion in rows.portions(low, end, min(context.batch_records, BATCH)):
+        async for portion in rows.portions(low, end, context.batch_records):
             sifted = sift(portion.records)
             yield Batch(
                 stream=self.options.stream or one.name,

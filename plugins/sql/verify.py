@@ -13,7 +13,8 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 
 import msgspec
 
-from collect_node.plugin import MAX_VERIFIED_ROWS, Position, SinkContext, SinkHistory
+from collect_node.plugin import Position, SinkContext, SinkHistory
+from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from plugins.sql.columns import Fitter
 from plugins.sql.database import VALUE, Database
 from plugins.sql.state import COUNTS, HELD, IDENTITIES, POSITIONS, SHARD, SHOWN, TABLES, TARGETS, State

@@ -8,8 +8,6 @@ import json
 import sqlite3
 from typing import Annotated
 
-import msgspec
-
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -21,16 +19,15 @@ from collect_node.plugin import (
     RunSummary,
     Sink,
     SinkContext,
+    about,
 )
-from collect_node.plugin.options import about
+from collect_node.plugin.exact_json import to_json
 
 TABLES = """
 CREATE TABLE IF NOT EXISTS positions (task, run, shard, position, PRIMARY KEY (task, run, shard));
 CREATE TABLE IF NOT EXISTS written (task, run, shard, generation, published, record);
 CREATE VIEW IF NOT EXISTS records AS SELECT record FROM written WHERE published;
 """
-to_json = msgspec.json.Encoder(decimal_format="number").encode
-"""A record may hold a `decimal.Decimal`, which `json.dumps` refuses."""
 
 
 class SinkOptions(PluginOptions, kw_only=True):
@@ -48,13 +45,13 @@ class StarterSink(Sink[SinkOptions]):
 
     @staticmethod
     def list_paths(options: SinkOptions) -> tuple[str, ...]:
-        """The files that it writes. The node checks them at submit."""
+        """List the files that it writes. The node checks them at submit."""
         return (options.path,)
 
     async def initialize(self, context: PluginContext) -> None:
         """Open connections here. `context` has the options and what the node provides."""
         await super().initialize(context)
-        file = context.roots.resolve(context.options.path)
+        file = context.roots.resolve(self.options.path)
         file.parent.mkdir(parents=True, exist_ok=True)
         self._db = sqlite3.connect(file, isolation_level=None, timeout=60)
         self._db.executescript(TABLES)
@@ -62,7 +59,8 @@ class StarterSink(Sink[SinkOptions]):
 
     async def open(self, context: SinkContext) -> Checkpoint:
         self._shard, self._generation = (context.task, context.run, context.shard), context.generation
-        return Checkpoint(self._position())
+        """Return how far this shard has been stored."""
+        return Checkpoint(self._read_position())
 
     async def write(self, batch: Batch) -> None:
         """To refuse one record, raise `RecordError` before you take any."""
@@ -72,7 +70,7 @@ class StarterSink(Sink[SinkOptions]):
         """Another node may have worked on the same shard. Its records then win, and these are dropped."""
         records, self._records = self._records, []
         with _Transaction(self._db):
-            if (position := self._position()) != expected:
+            if (position := self._read_position()) != expected:
                 raise PositionMoved(position)
             rows = [(*self._shard, self._generation, to_json(record).decode()) for record in records]
             self._db.executemany("INSERT INTO written VALUES (?, ?, ?, ?, 0, ?)", rows)
@@ -100,7 +98,7 @@ class StarterSink(Sink[SinkOptions]):
         """Close connections here. It may be called twice."""
         self._db.close()
 
-    def _position(self) -> Position:
+    def _read_position(self) -> Position:
         query = "SELECT position FROM positions WHERE (task, run, shard) = (?, ?, ?)"
         row = self._db.execute(query, self._shard).fetchone()
         return None if row is None else json.loads(row[0])

@@ -1,12 +1,14 @@
-"""A working source to start from. To read your own system, change `SourceOptions` and `_after`."""
+"""A working source to start from. To read your own system, change `SourceOptions` and `_read_after`.
+
+If your system cannot continue after a position, subclass `RecordSource` instead, which needs only `read_records`.
+"""
 
 from collections.abc import AsyncIterator
 from datetime import datetime
 from typing import Annotated
 from zoneinfo import ZoneInfo, available_timezones
 
-from collect_node.plugin import Batch, CollectContext, PluginContext, PluginOptions, Record, Source
-from collect_node.plugin.options import about
+from collect_node.plugin import Batch, CollectContext, PluginContext, PluginOptions, Record, Source, about
 
 
 class SourceOptions(PluginOptions, kw_only=True):
@@ -21,23 +23,22 @@ class StarterSource(Source[SourceOptions]):
     async def initialize(self, context: PluginContext) -> None:
         """Open connections here. `context` has the options and what the node provides."""
         await super().initialize(context)
-        options: SourceOptions = context.options
-        self._names = sorted(name for name in available_timezones() if name.startswith(options.area))
+        self._names = sorted(name for name in available_timezones() if name.startswith(self.options.area))
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """The position of a batch is the name of its last time zone. A run that was interrupted continues after it."""
+        """Continue after `context.resume`. The position of a batch is the name of its last time zone."""
         position = context.resume
-        while records := self._after(position or "", context.batch_records):
+        while records := self._read_after(position or "", context.batch_records):
             end = records[-1]["name"]
             yield Batch(stream="", records=records, start=position, end=end)
             position = end
 
-    def _after(self, position: str, most: int) -> list[Record]:
-        """The next records after a position, always in the same order."""
-        names = [name for name in self._names if name > position][:most]
-        return [{"name": name, "hours": _offset(name)} for name in names]
+    def _read_after(self, position: str, limit: int) -> list[Record]:
+        """Return the next records after a position, always in the same order."""
+        names = [name for name in self._names if name > position][:limit]
+        return [{"name": name, "hours": _get_offset(name)} for name in names]
 
 
-def _offset(name: str) -> float:
+def _get_offset(name: str) -> float:
     offset = datetime(2024, 1, 1, tzinfo=ZoneInfo(name)).utcoffset()
     return offset.total_seconds() / 3600 if offset else 0.0

@@ -273,12 +273,12 @@ class _Crawl:
     async def _outcome(self, visit: _Visit) -> Outcome:
         """Raises Retryable if the site is down, has locked the crawler out, or asks for a long wait."""
         outcome = await visit.outcome
-        if isinstance(outcome, Retryable) and outcome.patience is None:
+        if isinstance(outcome, Retryable) and outcome.give_up_after is None:
             await asyncio.sleep(visit.started + PAUSE - time.monotonic())
             if isinstance(await self._visitor.visit(self._seeds[0], start=False), Retryable):
                 raise outcome
             outcome = await self._visitor.visit(visit.url, start=not visit.depth)
-        if isinstance(outcome, Retryable) and outcome.patience is not None:
+        if isinstance(outcome, Retryable) and outcome.give_up_after is not None:
             raise outcome
         if (
             isinstance(outcome, Retryable)

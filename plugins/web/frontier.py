@@ -16,7 +16,8 @@ from typing import Literal
 
 import msgspec
 
-from collect_node.plugin import Cache, Position, Retryable
+from collect_node.plugin import Position, Retryable
+from collect_node.plugin.context import Cache
 
 KEPT = 90 * 86_400.0
 """Seconds for which a segment is kept. A crawl must end within this time."""

@@ -87,7 +87,7 @@ class Visitor:
                     return await self._visit(server, url, start=start, known=known)
                 except Retryable as error:
                     failure = error
-                    if error.patience is None:
+                    if error.give_up_after is None:
                         break
                     wait = 1.0 if error.after is None else error.after
                     if wait > SHORT_WAIT:
@@ -174,7 +174,7 @@ class Visitor:
             after = seconds_until(headers.get("Retry-After"), self._context.clock())
             patience = LONGEST_WAIT if status == 429 or after is not None else None
             raise Retryable(
-                f"{request}: status {status}", after=after, patience=patience, code=f"http-{status}"
+                f"{request}: status {status}", after=after, give_up_after=patience, code=f"http-{status}"
             )
 
     async def _learn_rules(self, server: _Server, origin: str) -> None:

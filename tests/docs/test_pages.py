@@ -50,12 +50,12 @@ NEW_MAIL = '''
 
 def test_new_mail(tmp_path: Path) -> None:
     """The page leaves this one out: it shows nothing new to a reader."""
-    from collect_node.plugin import Since
+    from collect_node.plugin import CollectRequest, Since
 
     test_mail(tmp_path)
     request = CollectRequest(task="t", run="r", mode="incremental", since=Since("", 15))
     found = asyncio.run(
-        check_collector(NewMailSource, MailOptions(path="inbox.mbox"), roots=FolderRoots(tmp_path), request=request)
+        check_source(NewMailSource, MailOptions(path="inbox.mbox"), roots=FolderRoots(tmp_path), request=request)
     )
     assert [record["subject"] for record in found] == ["15", "16", "17", "18", "19"]
 '''
@@ -137,7 +137,7 @@ def test_the_plugins_of_the_guide_keep_the_contract(tmp_path: Path) -> None:
         text=True,
         check=False,
     )
-    assert "3 passed" in done.stdout, done.stdout + done.stderr
+    assert "4 passed" in done.stdout, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("page", TEXTS, ids=lambda page: str(page.relative_to(ROOT)))

@@ -7,15 +7,8 @@ from typing import Any
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from collect_node.plugin import (
-    NO_CACHE,
-    Batch,
-    Cache,
-    CollectContext,
-    CollectRequest,
-    PluginContext,
-    ShardPlan,
-)
+from collect_node.plugin import Batch, CollectContext, CollectRequest, PluginContext, ShardPlan
+from collect_node.plugin.context import NO_CACHE, Cache
 from plugins.http.options import HttpOptions
 from plugins.http.session import Web
 from plugins.http.source import HttpSource

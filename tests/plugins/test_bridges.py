@@ -19,12 +19,12 @@ from collect_node.plugin import (
     CollectContext,
     CollectRequest,
     Permanent,
-    Program,
     Retryable,
     ShardPlan,
     Since,
     SinkContext,
 )
+from collect_node.plugin.context import Program
 from collect_node.plugin.testing import FolderRoots, MemoryMetrics, make_context
 from plugins.bridges.airbyte import AirbyteSource
 from plugins.bridges.lines import ExecSink, ExecSource

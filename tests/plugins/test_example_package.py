@@ -18,24 +18,24 @@ PACKAGE = ROOT / "examples" / "plugin"
 SCRIPT = """
 import asyncio, json, sys
 from collect_node.plugin import Batch, RecordError
-from collect_node.plugin.options import OptionErrors, decode
+from plugins.option_decoding import OptionErrors, decode_options
 from plugins.registry import Registry
 from collect_node.plugin.testing import check_source, make_context
 
 registry = Registry.installed()
 info = {f"{one.kind}:{one.name}": one for one in registry.describe()}
 dates, pick = registry.collector("dates"), registry.transform("pick")
-options = decode(dates.Options, {"first": "2024-02-27", "last": "2024-03-02"})
+options = decode_options(dates.Options, {"first": "2024-02-27", "last": "2024-03-02"})
 records = asyncio.run(check_source(dates, options))
 transform = pick()
-asyncio.run(transform.initialize(make_context(decode(pick.Options, {"fields": {"date": "day"}}))))
+asyncio.run(transform.initialize(make_context(decode_options(pick.Options, {"fields": {"date": "day"}}))))
 picked = transform.apply(Batch(stream="", records=records, start=None, end=1)).records
 try:
     transform.apply(Batch(stream="", records=[{"x": 1}], start=None, end=1))
 except RecordError as error:
     refused = [error.record, error.code]
 try:
-    decode(dates.Options, {"first": "2024-02-27", "last": "2023-01-01", })
+    decode_options(dates.Options, {"first": "2024-02-27", "last": "2023-01-01", })
 except OptionErrors as error:
     problems = [[one.pointer, one.message] for one in error.problems]
 print(json.dumps({

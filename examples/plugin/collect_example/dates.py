@@ -8,13 +8,14 @@ from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
+    InvalidOption,
     Permanent,
     PluginOptions,
     ShardPlan,
     Source,
+    about,
     ordering,
 )
-from collect_node.plugin.options import InvalidOption, about
 
 DAY = dt.timedelta(days=1)
 
@@ -36,7 +37,7 @@ class DatesSource(Source[DatesOptions]):
     modes = frozenset({"full", "range"})
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        """Full: a shard a year. Range: a shard a slice."""
+        """Plan one shard for each year, or for each slice of a range."""
         if request.range is None:
             years = range(self.options.first.year, self.options.last.year + 1)
             return [
@@ -51,7 +52,7 @@ class DatesSource(Source[DatesOptions]):
         return [ShardPlan(key=f"{index:04d}", covers=covers) for index, covers in enumerate(slices)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """From the day after `resume`, or after the shard's start, to the shard's end."""
+        """Yield the days after `resume`, or after the shard's start, up to the shard's end."""
         shard, position = context.shard, context.resume
         wanted = ordering.build_range_filter(*shard.covers) if shard.covers else lambda _: True
         after = position or shard.start
@@ -60,10 +61,10 @@ class DatesSource(Source[DatesOptions]):
         while day <= last:
             end = min(last, day + DAY * (context.batch_records - 1))
             days = [day + DAY * number for number in range((end - day).days + 1)]
-            records = [_record(one) for one in days if wanted(one.isoformat())]
+            records = [_make_record(date) for date in days if wanted(date.isoformat())]
             yield Batch(stream="", records=records, start=position, end=end.isoformat(), bytes=len(days) * 50)
             position, day = end.isoformat(), end + DAY
 
 
-def _record(day: dt.date) -> dict[str, object]:
+def _make_record(day: dt.date) -> dict[str, object]:
     return {"date": day.isoformat(), "weekday": day.strftime("%A"), "day_of_year": day.timetuple().tm_yday}

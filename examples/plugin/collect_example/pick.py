@@ -4,8 +4,7 @@ from typing import Annotated
 
 import msgspec
 
-from collect_node.plugin import Batch, PluginOptions, Record, RecordError, Transform
-from collect_node.plugin.options import about
+from collect_node.plugin import Batch, PluginOptions, Record, RecordError, Transform, about
 
 
 class PickOptions(PluginOptions, kw_only=True):
@@ -24,9 +23,9 @@ class PickTransform(Transform[PickOptions]):
     """Keep and rename fields."""
 
     def apply(self, batch: Batch) -> Batch:
-        return msgspec.structs.replace(batch, records=[self._picked(record) for record in batch.records])
+        return msgspec.structs.replace(batch, records=[self._pick_fields(record) for record in batch.records])
 
-    def _picked(self, record: Record) -> Record:
+    def _pick_fields(self, record: Record) -> Record:
         fields = self.options.fields
         if self.options.strict and (missing := [name for name in fields if name not in record]):
             raise RecordError(record, f"has no {', '.join(missing)}", code="missing-field")

@@ -14,20 +14,20 @@ DAYS = [OPTIONS.first + dt.timedelta(days=number) for number in range(112)]
 
 
 def test_full() -> None:
-    found = asyncio.run(check_source(DatesSource, OPTIONS))
-    assert [record["date"] for record in found] == [day.isoformat() for day in DAYS]
+    records = asyncio.run(check_source(DatesSource, OPTIONS))
+    assert [record["date"] for record in records] == [day.isoformat() for day in DAYS]
 
 
 def test_range() -> None:
     wanted = Range(field="date", from_="2023-12-15", to="2024-02-15", step="month")
     request = CollectRequest(task="t", run="r", mode="range", range=wanted)
-    found = asyncio.run(check_source(DatesSource, OPTIONS, request=request))
-    assert [record["date"] for record in found] == [day.isoformat() for day in DAYS[25:87]]
+    records = asyncio.run(check_source(DatesSource, OPTIONS, request=request))
+    assert [record["date"] for record in records] == [day.isoformat() for day in DAYS[25:87]]
 
 
 def test_pick() -> None:
     options = PickOptions(fields={"date": "day"})
-    found = asyncio.run(
+    records = asyncio.run(
         check_transform(PickTransform, options, [{"date": "2024-01-01", "weekday": "Monday"}])
     )
-    assert found == [{"day": "2024-01-01"}]
+    assert records == [{"day": "2024-01-01"}]

@@ -10,7 +10,8 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Range, ShardPlan, Since, Token
+from collect_node.plugin import Range, ShardPlan, Since
+from collect_node.plugin.data import Token
 from collect_node.schema.access import TenantPolicy
 from state.facts import Drops, Fields, Spent, StreamProfile
 

@@ -199,7 +199,7 @@ class ParquetSource(FileSource):
 
     Options = ParquetOptions
     suffixes = (".parquet",)
-    most = ROWS
+    default_batch_records = ROWS
     counted = True
     typed = True
 

@@ -90,5 +90,5 @@ class LinesSource(LineSource):
 
     Options = LinesOptions
     Reader = TextReader
-    most = 4 * BATCH  # a record is small, so the overhead per batch matters
+    default_batch_records = 4 * BATCH  # a record is small, so the overhead per batch matters
     suffixes = (".log", ".txt")

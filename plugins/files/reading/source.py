@@ -89,7 +89,7 @@ MOST_SPANS = 8
 AT_ONCE = 200
 """Rows that are parsed before they become records. 2,000 overflow a core's cache and are a fifth slower."""
 BATCH = 500
-"""Records of a batch, unless the format overrides it. More do not fit into that cache either."""
+"""Records of a batch, unless the format or the task overrides it. More do not fit into that cache either."""
 SAMPLE = 200
 """Records sampled to learn a file's fields and types."""
 MOST_KNOWN = 100_000
@@ -296,7 +296,7 @@ class FileSource(Source):
     Options: ClassVar[type[Any]] = FileOptions
     suffixes: tuple[str, ...] = ()
     """The file suffixes that identify this format."""
-    most = BATCH
+    default_batch_records = BATCH
     """Records of a batch."""
     counted = False
     """Whether positions are numbers of records in plain files too, because the format has no lines."""
@@ -373,7 +373,7 @@ class FileSource(Source):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """The batches of the shard. If the shard selects rows, a batch may hold none and only move the position."""
         position = context.resume
-        bundle, most = isinstance(context.shard.end, list), min(context.batch_records, self.most)
+        bundle, most = isinstance(context.shard.end, list), context.batch_records
         segments, flags = self._segments(context), flags_of(context.shard)
         bound = context.request.range or context.request.since
         field = bound.field if bound else ""

@@ -24,7 +24,8 @@ from typing import IO, Protocol, cast
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, Retryable, Roots
+from collect_node.plugin import CollectError, Permanent, Retryable
+from collect_node.plugin.context import Roots
 from collect_node.plugin.tree import OutsideRoot, get_fixed_prefix
 from plugins.files.stores.charset import wide
 from plugins.files.stores.compression import Compression, Unsupported, detect_codec

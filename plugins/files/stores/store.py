@@ -10,7 +10,8 @@ import secrets
 from collections.abc import Iterable, Iterator
 from typing import IO, Protocol
 
-from collect_node.plugin import Permanent, Retryable, Roots
+from collect_node.plugin import Permanent, Retryable
+from collect_node.plugin.context import Roots
 from collect_node.plugin.tree import OpenFolder
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)

@@ -19,7 +19,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from collect_node.plugin import Permanent, Position, Token
+from collect_node.plugin import Permanent, Position
+from collect_node.plugin.data import Token
 from plugins.files.stores.store import Store
 from plugins.positions import encode_position
 from plugins.runs import PublishedResult

@@ -499,3 +499,30 @@ async def test_a_full_run_replaces_unless_the_sink_appends(bench: Bench, store: 
         chosen = sink if mode is None else {**sink, "mode": mode}
         await bench.run(job({}, chosen, kind="publish", replaces=True))
         assert [summary.replaces for summary in held.published] == [replaces]
+
+
+@pytest.mark.parametrize(("limits", "sizes"), [({}, [3, 3, 3, 1]), ({"batch_records": 8}, [8, 2])])
+async def test_the_batch_size_of_the_task_wins_over_the_default_of_the_source(
+    bench: Bench, store: Stores, monkeypatch: pytest.MonkeyPatch, limits: dict[str, int], sizes: list[int]
+) -> None:
+    monkeypatch.setattr(CountSource, "default_batch_records", 3)
+    sink, stored = store()
+    written: list[int] = []
+    stored.before = lambda step, batch: written.append(len(batch.records)) if step == "write" else None
+    await bench.run(job({"total": 10}, sink, spec={"limits": limits}))
+    assert written == sizes
+
+
+async def test_a_source_that_ignores_where_to_resume_fails_instead_of_duplicating(
+    bench: Bench, store: Stores, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    collect = CountSource.collect
+    monkeypatch.setattr(
+        CountSource,
+        "collect",
+        lambda self, context: collect(self, msgspec.structs.replace(context, resume=None)),
+    )
+    sink, stored = store()
+    stored.positions["run", "part-0"], stored.records["run", "part-0"] = 2, [1, 2]
+    report = await bench.run(job({"total": 4}, sink, resume=2))
+    assert (report.state, report.code, stored.all()) == ("failed", "plugin", [1, 2])

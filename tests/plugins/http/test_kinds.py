@@ -270,7 +270,7 @@ async def test_a_limit_is_waited_for(
     api.handler = always(lambda: web.Response(status=status, headers=headers, text=body))
     with pytest.raises(Retryable) as caught:
         await api.batches(records="items")
-    assert (caught.value.after, caught.value.patience) == (after, 86_400)
+    assert (caught.value.after, caught.value.give_up_after) == (after, 86_400)
 
 
 async def test_a_failure_is_no_limit_whatever_the_quota_says(api: Api) -> None:
@@ -279,7 +279,7 @@ async def test_a_failure_is_no_limit_whatever_the_quota_says(api: Api) -> None:
     )
     with pytest.raises(Retryable) as caught:
         await api.batches()
-    assert (caught.value.after, caught.value.patience) == (None, None)
+    assert (caught.value.after, caught.value.give_up_after) == (None, None)
 
 
 @pytest.mark.parametrize(

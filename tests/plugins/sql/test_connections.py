@@ -102,7 +102,7 @@ async def test_the_transaction_of_a_frozen_host_does_not_block_a_takeover(
                         await store(sink, 3)
                     return await sink.publish(RunSummary(task="t", run="r", shards=("0",), records=3))
             except Retryable as error:
-                waits.append(error.patience)
+                waits.append(error.give_up_after)
 
     async def freeze(step: int) -> None:
         relay, table = Relay(port, FOR_EVER**3), f"t{step}"
