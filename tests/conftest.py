@@ -1,5 +1,9 @@
 """With REQUIRE_ALL=1 in the environment nothing may be skipped: what is missing is a failure. Several processes get the
-tests in the order that `tests.distribution` gives."""
+tests in the order that `tests.distribution` gives.
+
+`make test` leaves out the tests with the marker `slow`: those that need a server (see `tests.servers`) or root, and the
+long scenarios.
+"""
 
 import gc
 import os
@@ -23,6 +27,7 @@ STATE = tempfile.TemporaryDirectory(prefix="collect-tests-")
 os.environ["XDG_STATE_HOME"] = STATE.name
 """Nodes and clients of the tests meet here, apart from those of the user."""
 REQUIRE_ALL = os.environ.get("REQUIRE_ALL", "") not in ("", "0")
+SCENARIOS = ("tests/scenarios/", "tests/sim/test_simulation.py", "tests/page/")
 PLACE = pytest.StashKey[int]()
 
 
@@ -37,6 +42,12 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.nodeid.startswith(SCENARIOS) or item.get_closest_marker("root"):
+        item.add_marker("slow")
+
+
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items[:] = dealt(items, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), lambda item: item.nodeid)
     for place, item in enumerate(items):

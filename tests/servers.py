@@ -2,6 +2,9 @@
 
 Programs are looked up in `.venv-servers/bin`, where `make servers` installs some, then on PATH. Without the
 program the test is skipped.
+
+`make test` leaves out the tests with the marker `slow`. A test gets it here if it uses one of these fixtures, or has
+the name of one as a parameter. Any other test that starts a server must carry the marker itself.
 """
 
 import contextlib
@@ -27,11 +30,28 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parents[1]
 STARTS = 120.0
 """Seconds that a server gets to answer. It takes a few, but this host may be busy."""
+FIXTURES = frozenset({"mariadb", "mongodb", "mysql8", "pgbouncer", "postgresql", "rabbitmq", "redis", "s3"})
+_quick_test: list[str] = []
+"""The id of the running test, unless it has the marker `slow`."""
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    names = set(item.fixturenames)
+    if "request" in names and hasattr(item, "callspec"):
+        names.update(value for value in item.callspec.params.values() if isinstance(value, str))
+    if names & FIXTURES:
+        item.add_marker("slow")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    _quick_test[:] = [] if item.get_closest_marker("slow") else [item.nodeid]
 
 
 def program(name: str, *folders: str) -> str:
     """The path of a server program. Skips the test if there is none."""
     own = ROOT / ".venv-servers" / "bin"
+    assert not _quick_test, f"{_quick_test[0]} needs the program {name}: add @pytest.mark.slow"
     found = next(filter(None, (shutil.which(name, path=str(folder)) for folder in (own, *folders))), None)
     return found or shutil.which(name) or pytest.skip(f"the program {name} is not installed")
 

@@ -27,7 +27,9 @@ MAX_INTERVAL = 366 * 86400.0
 """Seconds. Use cron beyond a year; the limit also keeps the arithmetic within datetime's range."""
 
 RESERVE = 1.5
-"""Factor on a prediction's high end, because one run in ten takes longer than that. See `make bench-scheduling`."""
+"""Factor on a prediction's high end, because one run in ten takes longer than that. See `make bench
+ONLY=scheduling`.
+"""
 
 REMEMBERED = 4096
 """Schedules whose next instant is cached. Many tasks share a schedule, and each asks every minute."""

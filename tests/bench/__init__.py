@@ -5,6 +5,8 @@ counts     calls, syncs, bytes and messages, which are the same on every machine
 ratios     processor time, against a plain loop or another revision
 rates      tasks and records a second of real nodes, a restart, an idle node
 turns      times the event loops of the nodes during the restart
-peers      `make bench-peers`: the same tasks through other task queues; writes table and plot of the page
+peers      `make bench ONLY=peers`: the same tasks through other task queues; writes table and plot of the page
 queues     the programs for these queues
+
+`make bench ONLY=list` describes the other modules.
 """

@@ -1,7 +1,11 @@
-"""Measures this working tree in about ten minutes. Fails if a count or a ratio is above its limit in limits.toml."""
+"""Measures this working tree in about ten minutes. Fails if a count or a ratio is above its limit in limits.toml.
+
+`--only NAME` runs one group of these figures or another benchmark, and `--only list` shows the names.
+"""
 
 import argparse
 import asyncio
+import os
 import statistics
 import sys
 import tomllib
@@ -17,6 +21,22 @@ from tests.bench import counts, rates, ratios
 LIMITS: dict[str, float] = tomllib.loads(Path(__file__).with_name("limits.toml").read_text())
 SLACK = 1.03
 GROUPS = ("counts", "ratios", "rates")
+BENCHMARKS = {
+    "anomalies": "detection rate and false alarms on real series that were not used for tuning",
+    "concurrency": "adaptive against fixed concurrency, at a target whose capacity changes",
+    "crawl": "pages a second of a crawl, against Scrapy",
+    "failover": "failover times of real nodes, measured over 50 kills",
+    "large-runs": "20,000 files, 10,000 slices and 100,000 shards on three nodes, of which one is killed",
+    "metrics": "how much throughput the metrics cost",
+    "page": "how fast the web page loads with a million tasks",
+    "peers": "the same tasks through NATS JetStream, dramatiq and taskiq; writes docs/performance.md",
+    "plugins": "speed and memory of each source and sink; writes docs/performance.md",
+    "rate-limits": "the request rate at a target when nodes share a rate limit, under faults",
+    "scheduling": "placement and start times that learn from past runs, against plain rules",
+    "tenants": "what a token costs, and how tenants share three nodes",
+    "warming": "how long a small run of a real tap takes, with and without preparation",
+}
+"""The modules of this folder that are programs of their own."""
 LOADS: dict[str, dict[str, Any]] = {
     "1 node": {"nodes": 1, "batch": 500, "requests": 10},
     "3 nodes": {"nodes": 3, "batch": 500, "requests": 10},
@@ -83,9 +103,18 @@ def within_limits(figures: Iterable[Figure]) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
-    parser.add_argument("--only", choices=GROUPS)
+    parser.add_argument("--only", choices=[*GROUPS, *BENCHMARKS, "list"])
     parser.add_argument("--against", default="", metavar="REVISION")
-    flags = parser.parse_args()
+    flags, others = parser.parse_known_args()
+    if flags.only in BENCHMARKS:
+        module = "tests.bench." + flags.only.replace("-", "_")
+        os.execv(sys.executable, [sys.executable, "-m", module, *others])
+    if others:
+        parser.error(f"unknown arguments: {' '.join(others)}")
+    if flags.only == "list":
+        print(f"{', '.join(GROUPS)}: the parts of `make bench`")
+        print("\n".join(f"{name}: {description}" for name, description in BENCHMARKS.items()))
+        return 0
     tune_interpreter()
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     print(rates.machine())

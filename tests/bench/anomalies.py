@@ -1,4 +1,4 @@
-"""`make bench-anomalies`: what is found in real daily volumes that had no part in choosing the constants.
+"""`make bench ONLY=anomalies`: what is found in real daily volumes that had no part in choosing the constants.
 
 Do not tune the constants on these series: they would then prove nothing.
 """

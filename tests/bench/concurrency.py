@@ -1,8 +1,9 @@
-"""`make bench-concurrency`: adaptive against fixed limits, at targets that serve 200, 20, then 100 requests a second.
+"""`make bench ONLY=concurrency`: adaptive against fixed limits, at targets that serve 200, 20, then 100 requests a
+second.
 
 All limits run in simulated time. Then the adaptive limit runs on a real node, at several targets side by side.
 Both are compared with the best fixed limit of each phase in simulated time, where no CPU holds it back.
-The node needs half a core. With less, run one target at a time: `make bench-concurrency ONLY=speed`.
+The node needs half a core. With less, run one target at a time: `make bench ONLY=concurrency ARGS=speed`.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""`make bench-metrics`: the share of a busy node's throughput that its metrics take.
+"""`make bench ONLY=metrics`: the share of a busy node's throughput that its metrics take.
 
 A busy node is limited by its one core, so this is their share of its CPU time. A real node times its counters while it
 runs tasks. Then it is scraped, with as many named tasks as it ever lists.

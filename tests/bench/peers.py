@@ -18,7 +18,7 @@ from tests.ports import free_ports
 from tests.servers import program, run_redis, running
 
 PAGE = Path(__file__).parents[2] / "docs" / "performance.md"
-TABLE = re.compile(r"(?<=<!-- make bench-peers -->\n).*?(?=<!-- end -->)", re.DOTALL)
+TABLE = re.compile(r"(?<=<!-- make bench ONLY=peers -->\n).*?(?=<!-- end -->)", re.DOTALL)
 CLIENTS = 64
 ROUNDS = 2
 """The speed of a shared machine can halve for a minute. So all take turns, and the best round of each counts."""
@@ -100,7 +100,12 @@ def plot(panels: dict[str, dict[int, float]]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.peers", description=__doc__)
-    parser.add_argument("python", help="of an environment with tests/bench/queues/requirements.txt")
+    parser.add_argument(
+        "python",
+        nargs="?",
+        default=str(Path(".venv-peers/bin/python").absolute()),
+        help="of an environment with tests/bench/queues/requirements.txt",
+    )
     python = parser.parse_args().python
     for server in ("nats-server", "redis-server"):
         if not (shutil.which(server) or shutil.which(server, path="/usr/sbin")):

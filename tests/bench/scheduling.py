@@ -1,4 +1,4 @@
-"""`make bench-scheduling`: what past runs gain for placement and start times. Real cores in simulated time.
+"""`make bench ONLY=scheduling`: what past runs gain for placement and start times. Real cores in simulated time.
 
 For the plain rule, the part that learns is switched off.
 """

@@ -1,4 +1,4 @@
-"""`make bench-tenants`: what a token and a scrape cost, and how tenants share real nodes."""
+"""`make bench ONLY=tenants`: what a token and a scrape cost, and how tenants share real nodes."""
 
 import asyncio
 import statistics

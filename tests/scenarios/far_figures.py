@@ -18,8 +18,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from tests.bench.failover import shown
 from tests.bench.rates import table
-from tests.scenarios.figures import shown
 from tests.scenarios.mesh import Node, submit, until
 from tests.scenarios.test_regions import RegionMesh, lay, slow, unnamed
 

@@ -11,7 +11,7 @@ target, the network and the load of this node. So it is measured again and again
 Several very late answers in a row cause a restart at once: a drain in which the old base no longer counts. If they all
 come together and the next answer is on time, a node has stalled, and the round just starts over. Many errors lower the
 limit, and the climb resumes later.
-The constants come from `make bench-concurrency`.
+The constants come from `make bench ONLY=concurrency`.
 """
 
 import math

@@ -34,7 +34,7 @@ TTL = 4.0
 AHEAD = 1.0
 """Seconds for which turns are given in advance. A new rate takes effect after this long."""
 USED = 0.975
-"""The share of a rate that is used. Requests arrive less evenly than their turns: see `make bench-rates`."""
+"""The share of a rate that is used. Requests arrive less evenly than their turns: see `make bench ONLY=rate-limits`."""
 OWNER = "_rates"
 """The tenant of the locks. No real tenant has such a name."""
 

@@ -1,4 +1,4 @@
-"""`python -m tests.bench.plugins`: measures all sources and sinks, and writes docs/performance.md. It takes some
+"""`make bench ONLY=plugins`: measures all sources and sinks, and writes docs/performance.md. It takes some
 minutes.
 
 `python -m tests.bench.plugins SYSTEM [ROW]` measures one system, such as `files`, and prints the rows of the tables.
@@ -27,7 +27,7 @@ ROUNDS = 3
 HEAD = "| {} | node | plain loop | ratio | memory |\n|---|---|---|---|---|\n"
 TITLE = "## Sources and sinks\n"
 TEXT = """
-`python -m tests.bench.plugins` has measured this and written the rest of the page, on {cores} cores with Python {python}.
+`make bench ONLY=plugins` has measured this and written the rest of the page, on {cores} cores with Python {python}.
 
 **Speed** is in records per second of processor time. A record has 16 fields and about 250 bytes. `node` is one shard,
 from the source to the sink. `plain loop` is a loop of a few lines that does the same with the same driver, but cannot

@@ -1,4 +1,4 @@
-"""Tasks with one `rate_key` share its permits. `make bench-concurrency` measures the adaptive limit."""
+"""Tasks with one `rate_key` share its permits. `make bench ONLY=concurrency` measures the adaptive limit."""
 
 import asyncio
 import copy

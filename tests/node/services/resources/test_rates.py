@@ -1,4 +1,4 @@
-"""Tasks with one `rate_key` share its turns. `make bench-rates` measures them under faults."""
+"""Tasks with one `rate_key` share its turns. `make bench ONLY=rate-limits` measures them under faults."""
 
 from contextlib import closing
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`python -m tests.scenarios.figures` (`make chaos-figures`): how soon others go on, with real nodes on this host.
+"""`make bench ONLY=failover`: how soon others go on, with real nodes on this host.
 
 Three nodes run many slow shards. One is killed (-9), the clock runs until every shard that it ran is running on
 another node, as a survivor's API tells; then it starts again and the next is killed. Likewise for an orderly
@@ -146,7 +146,7 @@ def shown(values: Sequence[float]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m tests.scenarios.figures", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.failover", description=__doc__)
     parser.add_argument("--kills", type=int, default=50)
     parser.add_argument("--leaves", type=int, default=20)
     parser.add_argument("--profiles", nargs="*", default=["lan", "local"], choices=MARKS)

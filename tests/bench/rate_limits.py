@@ -1,4 +1,4 @@
-"""`make bench-rates`: what a target sees of three nodes that share 50 requests a second. Needs root."""
+"""`make bench ONLY=rate-limits`: what a target sees of three nodes that share 50 requests a second. Needs root."""
 
 import asyncio
 import bisect

@@ -1,4 +1,4 @@
-"""How soon each view is ready in a mesh of three with a million finished tasks: `make bench-page`."""
+"""How soon each view is ready in a mesh of three with a million finished tasks: `make bench ONLY=page`."""
 
 import asyncio
 import tempfile

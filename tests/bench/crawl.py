@@ -1,4 +1,4 @@
-"""`make bench-crawl`: a node and Scrapy crawl the same sites on loopback, and store title and links of each page.
+"""`make bench ONLY=crawl`: a node and Scrapy crawl the same sites on loopback, and store title and links of each page.
 
 A page has 5 KB, 20 links and an ETag. CPU time covers all processes of a crawler, but not the server. On a busy host
 only the CPU time says something.

@@ -1,4 +1,4 @@
-"""`make bench-warming`: how long real programs take for a small run, at once and by a schedule.
+"""`make bench ONLY=warming`: how long real programs take for a small run, at once and by a schedule.
 
 The node prepares for the scheduled run only. Both runs find a worker, so they differ by the discovery.
 """
@@ -41,7 +41,7 @@ async def compare(**source: Any) -> None:
     task = {"source": source, "sink": {"plugin": "discard"}}
     with tempfile.TemporaryDirectory() as folder:
         async with mesh_with(Path(folder), source["program"]) as mesh:
-            shutil.copy(Path(__file__).with_name("manifest.yaml"), mesh.root)
+            shutil.copy(Path(__file__).parents[1] / "connectors" / "manifest.yaml", mesh.root)
             (node,) = mesh.nodes
             cold = min([await seconds_of_run(node, task) for _ in range(2)])
             # The first run of a schedule may come too soon to be prepared.
