@@ -27,7 +27,16 @@ STATE = tempfile.TemporaryDirectory(prefix="collect-tests-")
 os.environ["XDG_STATE_HOME"] = STATE.name
 """Nodes and clients of the tests meet here, apart from those of the user."""
 REQUIRE_ALL = os.environ.get("REQUIRE_ALL", "") not in ("", "0")
-SCENARIOS = ("tests/scenarios/", "tests/sim/test_simulation.py", "tests/page/")
+SCENARIOS = (
+    "tests/scenarios/",
+    "tests/page/",
+    "tests/docs/test_commands.py",
+    "tests/docs/test_tasks.py",
+    "tests/node/execution/test_worker_faults.py",
+    "tests/sim/test_drain.py",
+    "tests/sim/test_regions",
+    "tests/sim/test_simulation.py",
+)
 PLACE = pytest.StashKey[int]()
 
 

@@ -30,7 +30,9 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parents[1]
 STARTS = 120.0
 """Seconds that a server gets to answer. It takes a few, but this host may be busy."""
-FIXTURES = frozenset({"mariadb", "mongodb", "mysql8", "pgbouncer", "postgresql", "rabbitmq", "redis", "s3"})
+SERVER_NAMES = frozenset(
+    {"mariadb", "mongodb", "mysql", "mysql8", "pgbouncer", "postgresql", "rabbitmq", "redis", "s3"}
+)
 _quick_test: list[str] = []
 """The id of the running test, unless it has the marker `slow`."""
 
@@ -39,7 +41,7 @@ def pytest_itemcollected(item: pytest.Function) -> None:
     names = set(item.fixturenames)
     if "request" in names and hasattr(item, "callspec"):
         names.update(value for value in item.callspec.params.values() if isinstance(value, str))
-    if names & FIXTURES:
+    if names & SERVER_NAMES:
         item.add_marker("slow")
 
 

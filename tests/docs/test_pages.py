@@ -234,6 +234,7 @@ def test_the_messages_that_are_explained_exist() -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("pages", TUTORIALS, ids=" ".join)
+@pytest.mark.slow
 def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
     """In one terminal, in a folder that has the examples."""
     program("curl")

@@ -73,6 +73,7 @@ async def hits(app: App) -> dict[str, float]:
     return {level: float(count) for level, count in found}
 
 
+@pytest.mark.slow
 async def test_the_cache_works_without_redis_and_fills_it_again(
     stack: AsyncExitStack, tmp_path: Path
 ) -> None:
@@ -97,6 +98,7 @@ async def test_the_cache_works_without_redis_and_fills_it_again(
         assert len(redis.keys("collect:shop:test:*")) == 1
 
 
+@pytest.mark.slow
 async def test_the_check_of_redis_can_be_cancelled_at_any_moment(
     tmp_path: Path, stack: AsyncExitStack
 ) -> None:

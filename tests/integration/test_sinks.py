@@ -30,6 +30,7 @@ def spec(url: str) -> dict[str, Any]:
     }
 
 
+@pytest.mark.slow
 async def test_a_sink_that_is_down_holds_up_no_other_and_catches_up(tmp_path: Path) -> None:
     port, count = free_ports(1), 0
     with tempfile.TemporaryDirectory() as folder:

@@ -110,6 +110,7 @@ async def test_errors_that_name_the_remedy(mongodb: str) -> None:
     assert (await failure(invalid)).startswith("options: url: ")
 
 
+@pytest.mark.slow
 async def test_a_refused_login(tmp_path: Path) -> None:
     with (
         run_mongodb(tmp_path, standalone=True) as url,
@@ -359,6 +360,7 @@ async def test_lost_records_are_noticed(collection: Collection) -> None:
         await collection.publish(R1, records=10)
 
 
+@pytest.mark.slow
 async def test_a_single_server_without_transactions(tmp_path: Path) -> None:
     with run_mongodb(tmp_path, standalone=True) as url:
         single = Collection(url, "rows")
@@ -388,6 +390,7 @@ async def changes(url: str, since: Since | None = None, **options: Any) -> list[
         await source.shutdown()
 
 
+@pytest.mark.slow
 async def test_changes_that_the_server_has_forgotten(tmp_path: Path) -> None:
     with run_mongodb(tmp_path, "--oplogSize=1", "--syncdelay=1") as url:
         with MongoClient[dict[str, Any]](url, directConnection=True) as client:
@@ -417,6 +420,7 @@ async def test_a_dropped_collection_has_no_more_changes(mongodb: str) -> None:
             await changes(f"{mongodb}/dropped", Since("", last.end))
 
 
+@pytest.mark.slow
 async def test_a_single_server_has_no_changes(tmp_path: Path) -> None:
     with run_mongodb(tmp_path, standalone=True) as url:
         with MongoClient[dict[str, Any]](url, directConnection=True) as client:

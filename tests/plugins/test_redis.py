@@ -71,6 +71,7 @@ async def test_a_key_of_another_type(redis: str, client: Any) -> None:
     assert (await failure(f"{redis}/5")).startswith(f"refused: {server}: WRONGTYPE")
 
 
+@pytest.mark.slow
 async def test_a_refused_login(tmp_path: Path) -> None:
     with run_redis(tmp_path, "--requirepass", "right") as url:
         server = url.partition("://")[2]

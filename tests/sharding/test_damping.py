@@ -123,6 +123,7 @@ class Flapping:
         return max((sum(at <= other < at + 300 for other in times) for at in times), default=0)
 
 
+@pytest.mark.slow
 def test_five_seconds_on_five_off_for_ten_minutes_moves_a_slot_once() -> None:
     world = Flapping(OwnershipConfig(), on=5.0, off=5.0)
     assert "c" in world.stewards().values()
@@ -134,6 +135,7 @@ def test_five_seconds_on_five_off_for_ten_minutes_moves_a_slot_once() -> None:
 
 
 @pytest.mark.parametrize("on", [12.0, 30.0, 60.0, 120.0])
+@pytest.mark.slow
 def test_a_slower_flap_is_damped_after_a_few_deaths(on: float) -> None:
     """Whatever the period: after the third death within the window nothing moves until it is stable."""
     world = Flapping(OwnershipConfig(), on=on, off=5.0)

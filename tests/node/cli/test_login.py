@@ -152,6 +152,7 @@ async def fill_in_forms(url: str, user: str) -> None:
         assert "go back to your terminal" in await response.text()
 
 
+@pytest.mark.slow
 async def test_sign_in_at_a_real_provider(
     real_provider: tuple[str, int], mesh: RunningNode, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:

@@ -152,6 +152,7 @@ POSTGRESQL_TYPES = {
 
 
 @pytest.mark.parametrize(("server", "types"), [("mysql", MYSQL_TYPES), ("postgres", POSTGRESQL_TYPES)])
+@pytest.mark.slow
 async def test_values_lose_nothing(
     server: str, types: dict[str, tuple[str, Any, str]], request: pytest.FixtureRequest
 ) -> None:

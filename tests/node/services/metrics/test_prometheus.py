@@ -10,6 +10,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 
 from collect_node import Client
@@ -46,6 +47,7 @@ FAULTS = {
 """Rule -> a series, its sound values and its faulty values, each as start + step."""
 
 
+@pytest.mark.slow
 def test_each_rule_fires_for_its_fault_alone(tmp_path: Path) -> None:
     def case(fault: str) -> dict[str, Any]:
         series = {name: bad if rule == fault else good for rule, (name, good, bad) in FAULTS.items()}
@@ -83,6 +85,7 @@ async def fill(node: RunningNode) -> str:
         return (await client.create_access_token("prometheus", role="viewer")).token
 
 
+@pytest.mark.slow
 def test_prometheus_has_data_for_every_rule_and_every_panel(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_ports(1)}"
     command = [
