@@ -9,7 +9,7 @@ from typing import NamedTuple
 from pyroaring import BitMap
 
 from state.envelope import SegmentId, Writer
-from state.facts import Ended, Group, Letter, Part, Plan, Progress, RunFact, Summary, Wish
+from state.facts import CommandFact, Ended, Group, Letter, Part, Plan, Progress, RunFact, Summary
 
 _NONE = frozenset[str]()
 
@@ -33,12 +33,12 @@ class RunFacts:
 class TaskFacts:
     """The facts about one task, except its spec and a first run that ended without incident."""
 
-    __slots__ = ("erased", "old_letters", "runs", "summaries", "wishes")
+    __slots__ = ("commands", "erased", "old_letters", "runs", "summaries")
 
     def __init__(self) -> None:
         self.erased: frozenset[str] = _NONE
         """Ids of the dead letters that were erased."""
-        self.wishes: list[Wish] = []
+        self.commands: list[CommandFact] = []
         self.runs: dict[str, RunFacts] = {}
         self.summaries: tuple[Summary, ...] = ()
         self.old_letters: dict[tuple[str, Writer], dict[str, Letter]] = {}

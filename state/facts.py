@@ -5,7 +5,7 @@ MessagePack array of the struct named next to the key. New fields are added at t
 
     b|batch|start|writer              Part          some tasks of a submit (immutable)
     o|batch|writer|n                  Outcomes      first runs that ended without incident, packed (immutable)
-    w|batch|n|writer                  Wish          a user's request for tasks of the batch (immutable)
+    w|batch|n|writer                  CommandFact   a user's request for tasks of the batch (immutable)
     r|batch|index|run|writer          RunFact       a run as this steward saw it
     p|batch|index|run|writer          Plan          the shards of a run (immutable)
     z|batch|index|run|writer|hash|n   Piece         of a large Plan (immutable)
@@ -97,16 +97,10 @@ class Outcomes(Fact, frozen=True, array_like=True):
     groups: list[Group]
 
 
-class Wish(Fact, frozen=True, array_like=True):
-    """A user's request for some tasks.
+class CommandFact(Fact, frozen=True, array_like=True):
+    """A command for some tasks. `state.commands` explains `kind`, `arguments` and `run`.
 
-    kind: pause resume cancel priority limits retry-policy replace delete undelete run retry letters normal unusual
-        abandon.
     indices: the tasks, by index in the batch.
-    arguments: as `control` in `node.services.tasks.router` takes them. A steward that quarantines a task writes a
-        `pause` with the reason in `quarantine`, so older versions see an ordinary pause.
-    run: the run that a `run`, `retry` or `letters` wish starts. It is named after the request's key, so a
-        repeated request starts no second run. For `normal`, `unusual` and `abandon`, the run that they refer to.
     """
 
     revision: Number
@@ -382,7 +376,7 @@ class StewardClaim(Fact, frozen=True, array_like=True):
 KINDS: dict[str, type[Fact]] = {
     "b": Part,
     "o": Outcomes,
-    "w": Wish,
+    "w": CommandFact,
     "r": RunFact,
     "p": Plan,
     "z": Piece,

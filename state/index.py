@@ -9,6 +9,7 @@ from state.envelope import SegmentId, Writer, writer_boot, writer_node
 from state.facts import (
     MAX_INDEX,
     Cleared,
+    CommandFact,
     Finished,
     Letter,
     Letters,
@@ -20,7 +21,6 @@ from state.facts import (
     RunFact,
     StewardClaim,
     Summary,
-    Wish,
     assemble_pieces,
 )
 from state.merge import better_end
@@ -85,10 +85,10 @@ class Index:
                 batch.outcomes.append(outcome)
                 batch.done |= outcome.bits
             return
-        if isinstance(fact, Wish):
+        if isinstance(fact, CommandFact):
             batch.heard.add(parts[2])
             for index in fact.indices:
-                batch.task(index).wishes.append(fact)
+                batch.task(index).commands.append(fact)
             return
         index = int(parts[2])
         if not 0 <= index <= MAX_INDEX:

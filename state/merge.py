@@ -3,9 +3,9 @@
 Rules:
 
 - Run: a terminal state is final, succeeded > partial > cancelled > failed. Otherwise the larger token wins.
-- Cancel: it ends every run that was requested up to the revision of the cancel, and no later wish of a user
+- Cancel: it ends every run that was requested up to the revision of the cancel, and no later fact of a user
   undoes it. Only the restore of a deleted task does.
-- Other wishes: the latest by (revision, time, kind) wins.
+- Other commands: the latest by (revision, time, kind) wins.
 - Plan: the one with the lowest token counts.
 - Shard: if it ended for one steward, it has ended for all. If it has two outcomes, the better one counts.
 """
@@ -17,10 +17,30 @@ from typing import Any
 
 import msgspec
 
+from state.commands import (
+    AbandonRun,
+    Cancel,
+    ChangeLimits,
+    ChangeRetryPolicy,
+    Delete,
+    MarkNormal,
+    MarkUnusual,
+    Pause,
+    ReplaceSpec,
+    ReplayLetters,
+    Resume,
+    RetryRun,
+    RunCommand,
+    SetPriority,
+    StartRun,
+    Undelete,
+    decode_command,
+)
 from state.entries import Batch, RunFacts, TaskFacts
 from state.facts import (
     FIRST_RUN,
     Collected,
+    CommandFact,
     Ended,
     Fields,
     Letter,
@@ -29,7 +49,6 @@ from state.facts import (
     RunFact,
     Summary,
     Totals,
-    Wish,
     united,
 )
 
@@ -40,7 +59,7 @@ _FINALITY = {"running": 0, "failed": 1, "cancelled": 2, "partial": 3, "succeeded
 class Request(msgspec.Struct, frozen=True):
     """A run that a user asked for: by submitting, submitting again, retrying, or replaying dead letters.
 
-    revision: the revision of the wish; 0 for the first submit. origin: for a retry, the run that it continues.
+    revision: the revision of the command; 0 for the first submit. The fields from `origin` on are those of the command.
     """
 
     run: str
@@ -48,11 +67,14 @@ class Request(msgspec.Struct, frozen=True):
     at_ms: int
     kind: str
     origin: str = ""
-    arguments: dict[str, Any] = {}
+    letters: list[dict[str, Any]] = []
+    force: bool = False
+    accept_sink: bool = False
+    refreshes: int | None = None
 
 
 class Desired(msgspec.Struct, frozen=True, kw_only=True):
-    """The state that the user wants for a task: the result of all wishes."""
+    """The state that the user wants for a task: the result of all commands."""
 
     revision: int = 0
     updated_ms: int = 0
@@ -88,93 +110,81 @@ class Desired(msgspec.Struct, frozen=True, kw_only=True):
 NOTHING_DESIRED = Desired()
 
 
-def _order(wish: Wish) -> tuple[int, int, str, bytes]:
-    """The last element decides only between wishes of one kind in the same millisecond. It uses the encoded
+def _order(fact: CommandFact) -> tuple[int, int, str, bytes]:
+    """The last element decides only between commands of one kind in the same millisecond. It uses the encoded
     bytes, which are equal on all replicas. JSON could not encode every value that a hostile author might put
     into the arguments.
     """
-    return (wish.revision, wish.at_ms, wish.kind, msgspec.msgpack.encode(wish))
+    return (fact.revision, fact.at_ms, fact.kind, msgspec.msgpack.encode(fact))
 
 
-def desired(wishes: Iterable[Wish]) -> Desired:
-    """Merges all wishes of one task. Neither their order nor repetition matters."""
-    found = list(wishes)
+def desired(commands: Iterable[CommandFact]) -> Desired:
+    """Merges all commands of one task. Neither their order nor repetition matters."""
+    found = list(commands)
     ordered = sorted(found, key=_order) if len(found) > 1 else found
     if not ordered:
         return NOTHING_DESIRED
     state: dict[str, Any] = {"cancelled_at": -1, "generation": 0}
     requests: dict[str, Request] = {}
-    for wish, before in zip(ordered, [None, *ordered], strict=False):
-        if wish != before and _understood(wish):
-            _apply_wish(state, requests, wish)
+    for fact, before in zip(ordered, [None, *ordered], strict=False):
+        if fact != before:
+            _apply_command(state, requests, fact)
     return Desired(
         revision=ordered[-1].revision,
-        updated_ms=max(wish.at_ms for wish in ordered),
+        updated_ms=max(fact.at_ms for fact in ordered),
         requests=tuple(sorted(requests.values(), key=lambda request: (request.revision, request.run))),
         **state,
     )
 
 
-_ARGUMENTS: dict[str, tuple[tuple[str, Any], ...]] = {
-    "priority": (("priority", int | None),),
-    "limits": (("limits", dict | None),),
-    "retry-policy": (("retry", dict | None),),
-    "replace": (("spec", bytes), ("generation", int | None)),
-}
-
-
-def _understood(wish: Wish) -> bool:
-    """Returns True if the wish has the arguments that its kind needs. Otherwise only its revision counts."""
-    needed = _ARGUMENTS.get(wish.kind, ())
-    return all(
-        (name in wish.arguments or name == "generation") and isinstance(wish.arguments.get(name), kind)
-        for name, kind in needed
-    )
-
-
-def _apply_wish(state: dict[str, Any], requests: dict[str, Request], wish: Wish) -> None:
-    arguments = wish.arguments
-    match wish.kind:
-        case "pause":
-            state["paused"], state["paused_by"] = True, wish.by
-            state["quarantine"] = str(arguments.get("quarantine") or state.get("quarantine", ""))
-        case "resume":
+def _apply_command(state: dict[str, Any], requests: dict[str, Request], fact: CommandFact) -> None:
+    """Change the fields of `Desired` in `state`, or add a request for a run."""
+    match command := decode_command(fact):
+        case Pause():
+            state["paused"], state["paused_by"] = True, fact.by
+            state["quarantine"] = command.quarantine or state.get("quarantine", "")
+        case Resume():
             state["paused"], state["quarantine"] = False, ""
-        case "cancel":
-            state["cancelled_at"] = max(state["cancelled_at"], wish.revision)
-        case "abandon":
-            state["abandoned"] = state.get("abandoned", frozenset()) | {wish.run}
-        case "delete":
+        case Cancel():
+            state["cancelled_at"] = max(state["cancelled_at"], fact.revision)
+        case AbandonRun():
+            state["abandoned"] = state.get("abandoned", frozenset()) | {command.run}
+        case Delete():
             state.update(deleted=True, paused=False, quarantine="")
-            state["cancelled_at"] = max(state["cancelled_at"], wish.revision)
-        case "undelete":
+            state["cancelled_at"] = max(state["cancelled_at"], fact.revision)
+        case Undelete():
             state["deleted"] = False
-            if isinstance(arguments.get("cancelled_at"), int):  # restored or moved back, as it was before
-                state.update(cancelled_at=arguments["cancelled_at"], paused=bool(arguments.get("paused")))
-        case "priority":
-            state["priority"] = arguments["priority"]
-        case "limits":
-            state["limits"] = _changed(state.get("limits"), arguments["limits"])
-        case "retry-policy":
-            state["retry"] = _changed(state.get("retry"), arguments["retry"])
-        case "replace":
-            state["spec"], state["spec_revision"] = arguments["spec"], wish.revision
-            state["generation"] += arguments.get("generation") or 0
-            if arguments.get("generation") and not arguments.get("edited"):
-                state["reset_generation"] = state["generation"]
-            if "cursor" in arguments or arguments.get("generation"):
-                state["cursor"] = arguments.get("cursor")
-                state["cursor_revision"] = wish.revision if "cursor" in arguments else 0
-            if arguments.get("rescheduled"):
-                state["rescheduled_ms"] = wish.at_ms
-            state.update(priority=None, limits=None, retry=None)
-        case "normal" | "unusual":
-            change = frozenset.union if wish.kind == "normal" else frozenset.difference
-            state["normal"] = change(state.get("normal", frozenset()), [wish.run])
-        case "run" | "retry" | "letters":
-            _request(requests, wish)
+            if command.cancelled_at is not None:
+                state.update(cancelled_at=command.cancelled_at, paused=command.paused)
+        case SetPriority():
+            state["priority"] = command.priority
+        case ChangeLimits():
+            state["limits"] = _changed(state.get("limits"), command.limits)
+        case ChangeRetryPolicy():
+            state["retry"] = _changed(state.get("retry"), command.retry)
+        case ReplaceSpec():
+            _replace_spec(state, command, fact)
+        case MarkNormal():
+            state["normal"] = state.get("normal", frozenset()) | {command.run}
+        case MarkUnusual():
+            state["normal"] = state.get("normal", frozenset()) - {command.run}
+        case StartRun() | RetryRun() | ReplayLetters():
+            _add_request(requests, command, fact)
         case _:
-            pass  # a kind of wish from a later version
+            pass  # of a command that this version cannot read, only the revision counts
+
+
+def _replace_spec(state: dict[str, Any], command: ReplaceSpec, fact: CommandFact) -> None:
+    state.update(spec=command.spec, spec_revision=fact.revision, priority=None, limits=None, retry=None)
+    state["generation"] += command.generation
+    if command.generation and not command.edited:
+        state["reset_generation"] = state["generation"]
+    if command.cursor is not msgspec.UNSET:
+        state.update(cursor=command.cursor, cursor_revision=fact.revision)
+    elif command.generation:
+        state.update(cursor=None, cursor_revision=0)
+    if command.rescheduled:
+        state["rescheduled_ms"] = fact.at_ms
 
 
 def _changed(before: dict[str, Any] | None, changes: dict[str, Any] | None) -> dict[str, Any] | None:
@@ -182,20 +192,13 @@ def _changed(before: dict[str, Any] | None, changes: dict[str, Any] | None) -> d
     return None if changes is None else {**(before or {}), **changes}
 
 
-def _request(requests: dict[str, Request], wish: Wish) -> None:
-    name = wish.run.rpartition("-")[
-        2
-    ]  # the hash of the request's key: a repeat through another node is the same run
-    known = requests.get(name)
-    if known is None or (wish.revision, wish.run) < (known.revision, known.run):
-        requests[name] = Request(
-            wish.run,
-            wish.revision,
-            wish.at_ms,
-            wish.kind,
-            str(wish.arguments.get("origin", "")),
-            wish.arguments,
-        )
+def _add_request(requests: dict[str, Request], command: RunCommand, fact: CommandFact) -> None:
+    """Add the run, by the hash of its request's key: a repeat through another node is the same run."""
+    key_hash = command.run.rpartition("-")[2]
+    known = requests.get(key_hash)
+    if known is None or (fact.revision, command.run) < (known.revision, known.run):
+        fields = msgspec.structs.asdict(command)
+        requests[key_hash] = Request(revision=fact.revision, at_ms=fact.at_ms, kind=fact.kind, **fields)
 
 
 def better_end(first: Ended, second: Ended) -> Ended:

@@ -16,8 +16,9 @@ from sharding.ids import TaskId, batch_name
 from sharding.slots import slot_in, slot_of, task_digest
 from state import facts as model
 from state import merge
+from state.commands import ReplaceSpec
 from state.envelope import Writer
-from state.facts import Part, Wish
+from state.facts import CommandFact, Part
 from state.snapshot import Kept, batch_of
 
 READERS = 16
@@ -133,7 +134,7 @@ class Replay:
             history = History(first.slot, first.batch, self.batches[first.slot, first.batch].values())
         except (KeyError, ValueError):
             return {}
-        return {place: merge.desired(task.wishes).generation for place, task in history.entry.tasks.items()}
+        return {place: merge.desired(task.commands).generation for place, task in history.entry.tasks.items()}
 
     def _last_life(self, slot: int, facts: dict[str, Kept]) -> Iterable[Kept]:
         """A mesh forgets a deleted task. If its name was used again after that, the facts from before do not count."""
@@ -172,12 +173,11 @@ def begin_anew(history: History, behind: dict[int, int]) -> None:
     """
     for place, generations in behind.items():
         spec = msgspec.json.encode(history.task(place).effective.current, order="deterministic")
-        _, key, wish = user_facts.wish(
-            history.ledger, history.id.batch, [place], "replace",
+        _, key, fact = user_facts.build_command_fact(
+            history.ledger, history.id.batch, [place], ReplaceSpec(spec, generations + 1, rescheduled=True),
             writer=RESTORER, key=f"anew-{place}-{generations}", now_ms=wall_ms(),
-            arguments={"spec": spec, "generation": generations + 1, "rescheduled": True},
         )  # fmt: skip
-        history.ledger.unarchive([Kept(key, model.encode(wish))])
+        history.ledger.unarchive([Kept(key, model.encode(fact))])
 
 
 def renamed(history: History, name: str) -> History:
@@ -194,7 +194,7 @@ def renamed(history: History, name: str) -> History:
         fact = model.decode(kept.key, kept.value)
         if isinstance(fact, Part):
             fact = msgspec.structs.replace(fact, name=name, specs=[spec(raw) for raw in fact.specs])
-        elif isinstance(fact, Wish) and fact.kind == "replace":
+        elif isinstance(fact, CommandFact) and fact.kind == "replace":
             fact.arguments["spec"] = spec(fact.arguments["spec"])
         facts.append(Kept(kept.key.replace(history.id.batch, batch, 1), model.encode(fact)))
     return History(slot_in(history.id.region, slot_of(digest)), batch, facts)

@@ -43,14 +43,14 @@ class History:
 
     def task(self, index: int = 0) -> LiveTask:
         facts = self.entry.tasks.get(index)
-        desired = merge.desired(facts.wishes if facts else ())
+        desired = merge.desired(facts.commands if facts else ())
         spec = effective(self.ledger.spec(self.id.batch, index), desired)
         return LiveTask(self.id._replace(place=index), self.entry, spec, desired)
 
     def count(self) -> int:
         """How many tasks are not deleted."""
         return self.entry.count - sum(
-            merge.desired(task.wishes).deleted for task in self.entry.tasks.values()
+            merge.desired(task.commands).deleted for task in self.entry.tasks.values()
         )
 
     def unfinished(self) -> list[LiveTask]:

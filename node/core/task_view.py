@@ -64,7 +64,7 @@ class TaskReader:
             raise KeyError(str(task))
         self.core, self.id, self.wall_ms = core, task, wall_ms
         self.facts = self.entry.tasks.get(task.place, NO_FACTS)
-        self.desired: Desired = merge.desired(self.facts.wishes)
+        self.desired: Desired = merge.desired(self.facts.commands)
         self._ledger = ledger
         self.work: LiveTask = core.table.tasks.get((task.slot, task.batch, task.place)) or LiveTask(
             task, self.entry, self.effective, self.desired

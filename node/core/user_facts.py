@@ -5,7 +5,6 @@ Ids derive from the request, so a request that is repeated through another node 
 
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
 
 import msgspec
 
@@ -13,9 +12,10 @@ from node.spec.schedule import instant_name
 from sharding.ids import TaskId, batch_name, ids_in
 from sharding.slots import GROUP_LINES, SLOTS, group_digest, slot_in, slot_of, task_digest
 from state import facts as model
+from state.commands import Command, encode_command
 from state.entries import Batch, TaskFacts
 from state.envelope import Writer, chunk_by_size
-from state.facts import Cleared, Fact, Part, Wish
+from state.facts import Cleared, Fact, Part
 from state.ledger import CHUNK_BYTES, Ledger
 
 FactOf = tuple[str | None, str, Fact]
@@ -85,26 +85,25 @@ def submit_facts(
     return facts
 
 
-def wish(
+def build_command_fact(
     ledger: Ledger,
     batch: str,
     indices: list[int],
-    kind: str,
+    command: Command,
     *,
     writer: Writer,
     key: str,
     now_ms: int,
     by: str = "",
-    arguments: dict[str, Any] | None = None,
-    run: str = "",
 ) -> FactOf:
-    """The fact for a request about existing tasks. Its revision is one above all known ones about these tasks. `key`:
-    the key of the user's request; repeating the request gives the same fact (see `already_requested`).
+    """Build the fact for a command about existing tasks. Its revision is one above all known ones about these tasks.
+
+    `key`: the key of the user's request. Repeating the request gives the same fact; see `already_requested`.
     """
     tasks = ledger.batches[batch].tasks
-    known = (w.revision for index in indices if index in tasks for w in tasks[index].wishes)
-    fact = Wish(1 + max(known, default=0), kind, now_ms, indices, by, arguments or {}, run)
-    return (batch, model.key_of("w", batch, wish_name(kind, key, indices), writer), fact)
+    known = (fact.revision for index in indices if index in tasks for fact in tasks[index].commands)
+    fact = encode_command(command, revision=1 + max(known, default=0), at_ms=now_ms, indices=indices, by=by)
+    return (batch, model.key_of("w", batch, wish_name(command.kind, key, indices), writer), fact)
 
 
 def erase_letters(

@@ -17,7 +17,7 @@ from collect_node.schema.spec import (
 )
 from plugins.option_decoding import build_converter
 from state.coverage import Interval, gaps
-from state.facts import Fact, Part, Wish
+from state.facts import CommandFact, Fact, Part
 from state.merge import Desired
 
 
@@ -120,7 +120,7 @@ def check(fact: Fact) -> None:
         decode = decode_spec if len(fact.specs) == 1 else _decode
         for spec in set(fact.specs):  # many are equal
             decode(spec)
-    elif isinstance(fact, Wish):
+    elif isinstance(fact, CommandFact):
         _check_wish(fact.arguments)
 
 

@@ -152,7 +152,7 @@ class Life:
             for index in batch.done & batch.present:
                 batch.outcome(index)
             for task in batch.tasks.values():
-                merge.desired(task.wishes)
+                merge.desired(task.commands)
                 merge.letters_of(task)
                 merge.covered(task, 0)
                 for run in task.runs.values():

@@ -11,7 +11,7 @@ from state import facts as model
 from state import merge
 from state.document import Document, Malformed
 from state.envelope import BadEnvelope, Envelope, SegmentId, Writer
-from state.facts import Wish
+from state.facts import CommandFact
 from state.ledger import Ledger
 from tests.fuzz import acceptance, campaign, facts
 from tests.fuzz.acceptance import Life
@@ -89,7 +89,7 @@ def test_a_refused_envelope_leaves_no_segment_behind() -> None:
         b"\x96\x01\xa5pause\x01\x91\x00\xa1u\x81\xa1a"
         + b"\x91" * 3000
         + b"\xc0",  # a wish, nested too deeply
-        model.encode(Wish(1, "pause", 1, [0], "u", {"a": b"x"}))[:-4],
+        model.encode(CommandFact(1, "pause", 1, [0], "u", {"a": b"x"}))[:-4],
     ],
 )
 def test_a_fact_that_cannot_be_read_is_passed_over(value: bytes) -> None:
@@ -117,9 +117,13 @@ def test_a_part_beyond_all_numbers_is_passed_over(start: int) -> None:
     ],
 )
 def test_a_wish_without_its_arguments_changes_nothing_else(kind: str, arguments: dict[str, object]) -> None:
-    pause = Wish(1, "pause", 1, [0], "u")
+    pause = CommandFact(1, "pause", 1, [0], "u")
     odd_keys: Any = {3: [4]}
-    wishes = [pause, Wish(2, kind, 2, [0], "u", arguments), Wish(2, kind, 2, [0], "u", odd_keys)]
+    wishes = [
+        pause,
+        CommandFact(2, kind, 2, [0], "u", arguments),
+        CommandFact(2, kind, 2, [0], "u", odd_keys),
+    ]
     wanted = merge.desired(wishes)
     assert wanted.paused
     assert (wanted.revision, wanted.priority, wanted.limits, wanted.retry, wanted.spec) == (

@@ -134,7 +134,7 @@ def state_of(entry: Batch, index: int, run: str = FIRST_RUN) -> str:
     known = merge.run_fact(facts.runs[run].facts) if run in facts.runs else None
     if known is not None and known.state in merge.TERMINAL:
         return known.state
-    wanted = merge.desired(facts.wishes)
+    wanted = merge.desired(facts.commands)
     requests = [merge.first_request(entry), *wanted.requests]
     gone = all(wanted.cancelled(request) for request in requests if request.run == run)
     return "cancelled" if gone else "open"
@@ -234,7 +234,7 @@ def meanings_agree(world: "World") -> None:
             entry = node.entry_of(task.slot, task.batch) if node.core.replicates(task.slot) else None
             if entry is not None:
                 facts = entry.tasks.get(task.index)
-                wanted = merge.desired(facts.wishes) if facts is not None else merge.NOTHING_DESIRED
+                wanted = merge.desired(facts.commands) if facts is not None else merge.NOTHING_DESIRED
                 read.add((state_of(entry, task.index), repr(wanted)))
         assert len(read) <= 1, f"I10: {task.id} means {sorted(read)}"
 
@@ -244,7 +244,7 @@ def deleted_stays_deleted(world: "World") -> None:
     for task in world.tasks:
         entry = _entry(world, task)
         if task.deleted and entry is not None and not task.excused:
-            wanted = merge.desired(entry.tasks[task.index].wishes)
+            wanted = merge.desired(entry.tasks[task.index].commands)
             assert wanted.deleted, f"I15: {task.id} has returned"
             world.hits["deleted task stayed deleted"] += 1
 

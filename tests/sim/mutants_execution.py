@@ -4,6 +4,8 @@ import copy
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
 from collect_node.plugin import ordering
 from gossip.member import State
 from node.core import user_facts
@@ -18,7 +20,7 @@ from node.core.scheduling.run import LiveRun, LiveShard
 from node.core.scheduling.steward import Steward
 from node.core.scheduling.task import LiveTask
 from node.execution import job as failures
-from node.services.tasks.read import TaskReads
+from node.services.tasks.listing import SlotSearch
 from sharding import ownership
 from sharding.ownership import Ownership, Token
 from sharding.slots import group_digest
@@ -432,9 +434,9 @@ def lists_of_all_tenants() -> list[Change]:
     """A task list for one tenant contains the tasks of all tenants."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def matching(self: TaskReads, arguments: dict[str, Any]) -> Any:
-            return real(self, {**arguments, "tenant": None})
+        def matching(self: SlotSearch, search: Any, after: Any) -> Any:
+            return real(self, msgspec.structs.replace(search, tenant=None), after)
 
         return matching
 
-    return [around(TaskReads, "_matching", wrap)]
+    return [around(SlotSearch, "_matching", wrap)]

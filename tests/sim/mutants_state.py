@@ -207,7 +207,7 @@ def wishes_are_not_numbered() -> list[Change]:
 
         return wish
 
-    return [around(workload, "wish", wrap)]
+    return [around(workload, "build_command_fact", wrap)]
 
 
 @planted
@@ -234,7 +234,7 @@ def resume_undoes_cancel() -> list[Change]:
 
         return compact
 
-    return [around(merge, "_apply_wish", wrap)]
+    return [around(merge, "_apply_command", wrap)]
 
 
 @planted
@@ -260,7 +260,7 @@ def delete_is_forgotten_on_resume() -> list[Change]:
 
         return compact
 
-    return [around(merge, "_apply_wish", wrap)]
+    return [around(merge, "_apply_command", wrap)]
 
 
 @planted

@@ -112,12 +112,12 @@ def desired(node: SimNode, task: Submitted) -> Desired | None:
     if entry is None or task.index not in entry.present:
         return None
     facts = entry.tasks.get(task.index)
-    return merge.desired(facts.wishes) if facts is not None else merge.NOTHING_DESIRED
+    return merge.desired(facts.commands) if facts is not None else merge.NOTHING_DESIRED
 
 
 def _heard(node: SimNode, task: Submitted, given: list[str]) -> list[str]:
     """Of these commands those that the node knows, as they count."""
     entry = node.entry_of(task.slot, task.batch)
     facts = entry.tasks.get(task.index) if entry is not None else None
-    wishes = sorted(facts.wishes, key=merge._order) if facts is not None else []
+    wishes = sorted(facts.commands, key=merge._order) if facts is not None else []
     return list(dict.fromkeys(wish.by for wish in wishes if wish.by in given))

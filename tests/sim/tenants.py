@@ -7,7 +7,8 @@ of one tenant has its tasks, all of them and no others. HTTP is not in the simul
 
 from typing import TYPE_CHECKING
 
-from node.services.tasks.read import TaskReads
+from node.services.tasks.listing import SlotSearch
+from node.services.tasks.replicas import ListTasks
 from tests.sim.sessions import desired
 from tests.sim.workload import SECOND
 
@@ -22,8 +23,10 @@ def lists_are_apart(world: "World") -> None:
         node = next(one for one in world.members if one.core.replicates(slot))
         if slot not in node.core.replicator.ledgers:
             continue
-        arguments = {"slots": [slot], "tenant": SECOND}
-        listed = {task.id for task in TaskReads(node.core, node.compactor)._matching(arguments) if task}
+        search = ListTasks(slots=[slot], tenant=SECOND, limit=0)
+        listed = {
+            task.id for task in SlotSearch(node.core, node.compactor)._matching(search, (-1, "", -1)) if task
+        }
         assert listed <= owned.keys(), f"I22: the list of {SECOND} at {node.name} has {listed - owned.keys()}"
         for task in owned.values():
             wishes = desired(node, task) if task.slot == slot and task.acked and not task.excused else None

@@ -7,8 +7,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from node.core.user_facts import FactOf, Origin, Submission, group, run_name, submit_facts, wish
+import msgspec
+
+from node.core.user_facts import FactOf, Origin, Submission, build_command_fact, group, run_name, submit_facts
 from node.runtime.calls import Routes
+from state.commands import COMMAND_TYPES
 from state.merge import TERMINAL, run_fact
 from state.summaries import is_past
 from tests.sim.disk import Name
@@ -244,10 +247,11 @@ class Workload:
     ) -> list[Name]:
         self._keys["wish"] += 1
         node.compactor.unarchive(task.slot, task.batch)
-        arguments = {"priority": priority} if kind == "priority" else {}
-        fact = wish(
-            node.core.replicator.ledgers[task.slot], task.batch, [task.index], kind, writer=node.core.writer,
-            key=f"wish-{self._keys['wish']}", now_ms=node.wall, by=by, arguments=arguments, run=run,
+        command = msgspec.convert({"priority": priority, "run": run}, COMMAND_TYPES[kind])
+        fact = build_command_fact(
+            node.core.replicator.ledgers[task.slot], task.batch, [task.index], command,
+            writer=node.core.writer,
+            key=f"wish-{self._keys['wish']}", now_ms=node.wall, by=by,
         )  # fmt: skip
         self.world.hits[kind] += 1
         task.cancelled |= kind in ("cancel", "delete")

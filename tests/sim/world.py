@@ -255,7 +255,7 @@ class World:
 
     def _resume_all(self) -> None:
         for task, node, facts in self._known():
-            if facts is not None and merge.desired(facts.wishes).paused:
+            if facts is not None and merge.desired(facts.commands).paused:
                 self.workload.wish(node, task, "resume")
 
     def _run_growing_again(self) -> None:

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from state import facts as model
 from state import snapshot
 from state.envelope import Writer
-from state.facts import Part, RunFact, Wish
+from state.facts import CommandFact, Part, RunFact
 from state.ledger import Ledger
 from tests.state.test_ledger import AUTHORS, BATCHES, World, meaning
 
@@ -129,12 +129,12 @@ def test_a_batch_that_is_archived_on_one_replica_and_live_on_another_is_merged()
     here, other = world.ledgers[AUTHORS[0]], world.ledgers[AUTHORS[1]]
     written(world, here, AUTHORS[0], "p")
     world.hear(other, AUTHORS[0])
-    wish: tuple[str | None, str, model.Fact] = ("p", "w|p|n|b.1", Wish(1, "cancel", 1, [0]))
+    wish: tuple[str | None, str, model.Fact] = ("p", "w|p|n|b.1", CommandFact(1, "cancel", 1, [0]))
     other.write(AUTHORS[1], [wish])
     rows = other.compact(over=["p"])
     _, dropped = here.adopt(other.base(["p"]), rows)
     assert dropped == []
-    assert [w.kind for w in here.batches["p"].tasks[0].wishes] == ["cancel"]
+    assert [w.kind for w in here.batches["p"].tasks[0].commands] == ["cancel"]
 
 
 def test_facts_of_a_batch_that_was_archived_wait_for_it() -> None:
@@ -143,7 +143,7 @@ def test_facts_of_a_batch_that_was_archived_wait_for_it() -> None:
     written(world, here, AUTHORS[0], "p")
     world.hear(other, AUTHORS[0])
     rows = here.compact(over=["p"])
-    wish: tuple[str | None, str, model.Fact] = ("p", "w|p|n|b.1", Wish(1, "retry", 1, [0]))
+    wish: tuple[str | None, str, model.Fact] = ("p", "w|p|n|b.1", CommandFact(1, "retry", 1, [0]))
     for envelope in other.write(AUTHORS[1], [wish])[0]:
         here.apply(envelope)
     assert not here.batches["p"].parts

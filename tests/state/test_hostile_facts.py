@@ -11,7 +11,7 @@ from state import facts as model
 from state import merge
 from state.document import Document
 from state.envelope import VERSION, Envelope, SegmentId, Writer, writer_boot
-from state.facts import LOST, Ended, Fact, Finished, Part, RunFact, StewardClaim, Wish
+from state.facts import LOST, CommandFact, Ended, Fact, Finished, Part, RunFact, StewardClaim
 from state.ledger import Ledger
 
 EVIL = Writer("b.1")
@@ -44,11 +44,11 @@ def part(**changes: Any) -> Part:
         ("b|p|0|b.1", part(specs=[SPEC[:-1] + b',"priority":"x"}'])),
         ("b|p|0|b.1", part(start=-1)),
         ("b|p|0|b.1", part(created_ms=1 << 62)),
-        ("w|p|1|b.1", Wish(1, "pause", 1, [-1])),
-        ("w|p|1|b.1", Wish(1, "pause", 1, [1 << 32])),
-        ("w|p|1|b.1", Wish(1 << 63, "pause", 1, [0])),
-        ("w|p|1|b.1", Wish(1, "replace", 1, [0], arguments={"spec": b"x"})),
-        ("w|p|1|b.1", Wish(1, "limits", 1, [0], arguments={"limits": {"rate": "x"}})),
+        ("w|p|1|b.1", CommandFact(1, "pause", 1, [-1])),
+        ("w|p|1|b.1", CommandFact(1, "pause", 1, [1 << 32])),
+        ("w|p|1|b.1", CommandFact(1 << 63, "pause", 1, [0])),
+        ("w|p|1|b.1", CommandFact(1, "replace", 1, [0], arguments={"spec": b"x"})),
+        ("w|p|1|b.1", CommandFact(1, "limits", 1, [0], arguments={"limits": {"rate": "x"}})),
         ("r|p|-1|0-submit|b.1", RunFact((1, "b", 1), "running", 1, 1)),
         ("r|p|9999999999|0-submit|b.1", RunFact((1, "b", 1), "running", 1, 1)),
         ("r|p|0|0-submit|b.1", RunFact((-1, "b", 1), "running", 1, 1)),
@@ -75,7 +75,7 @@ def test_a_claim_without_a_valid_boot_is_ignored(boot: str) -> None:
 
 
 def test_usable_facts_are_applied() -> None:
-    wish = Wish(1, "limits", 1, [0, (1 << 32) - 1], arguments={"limits": {"rate": 5.0}})
+    wish = CommandFact(1, "limits", 1, [0, (1 << 32) - 1], arguments={"limits": {"rate": 5.0}})
     keys = ("b|p|0|b.1", "w|p|1|b.1", "e|b.1")
     ledger, seen = told(*zip(keys, (PART, wish, StewardClaim(1 << 53)), strict=True))
     assert seen == list(keys)

@@ -14,6 +14,7 @@ from state import ledger, merge
 from state.envelope import MAX_UPDATE, BadEnvelope, Envelope, Writer, decode, encode
 from state.facts import (
     Cleared,
+    CommandFact,
     Ended,
     Fact,
     Finished,
@@ -28,7 +29,6 @@ from state.facts import (
     Progress,
     RunFact,
     StewardClaim,
-    Wish,
 )
 from state.ledger import Gap, Ledger
 
@@ -87,7 +87,7 @@ class World:
                 return (
                     batch,
                     model.key_of("w", batch, n, author),
-                    Wish(at, kind, at, [index], author, {"n": n}, f"r{n}"),
+                    CommandFact(at, kind, at, [index], author, {"n": n}, f"r{n}"),
                 )
             case "r":
                 return batch, model.key_of("r", *name), RunFact(token, state, 1, 1, finished_ms=n)
@@ -119,7 +119,7 @@ def meaning(of: Ledger) -> list[object]:
             assert outcome is not None
             result.append((index, outcome.group.state, outcome.at_ms))
         for index, task in sorted(batch.tasks.items()):
-            result += [index, merge.desired(task.wishes), merge.letters_of(task)]
+            result += [index, merge.desired(task.commands), merge.letters_of(task)]
             for run_name, run in sorted(task.runs.items()):
                 result += [run_name, merge.run_fact(run.facts), merge.plan_of(run), merge.live_shards(run)]
                 result += [sorted(run.ended.items()), merge.totals(run)]
@@ -216,7 +216,7 @@ def test_a_malformed_or_unknown_fact_is_ignored(value: bytes, monkeypatch: pytes
     facts: list[FactOf] = [
         (None, "e|a.1", StewardClaim(9)),
         (None, "z|a.1", StewardClaim(9)),
-        ("p", "w|p|x|a.1", Wish(1, "pause", 1, [0])),
+        ("p", "w|p|x|a.1", CommandFact(1, "pause", 1, [0])),
     ]
     with monkeypatch.context() as patch:
         patch.setattr(model, "encode", lambda _: value)

@@ -2,15 +2,27 @@
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from state import merge
+from state.commands import (
+    Command,
+    Pause,
+    ReplaceSpec,
+    RetryRun,
+    SetPriority,
+    Undelete,
+    decode_command,
+    encode_command,
+)
 from state.entries import RunFacts
 from state.envelope import Writer
 from state.facts import (
     MAX_REASONS,
     OTHERS,
+    CommandFact,
     Drops,
     Ended,
     Live,
@@ -18,7 +30,6 @@ from state.facts import (
     PlannedShard,
     Progress,
     RunFact,
-    Wish,
     joined,
 )
 
@@ -36,7 +47,7 @@ KINDS = [
 ]
 WISHES = st.lists(
     st.builds(
-        lambda revision, kind, at, by, n: Wish(
+        lambda revision, kind, at, by, n: CommandFact(
             revision, kind, at, [0], by, {"priority": n, "spec": b"%d" % n, "generation": n % 2}, f"run-{n}"
         ),
         st.integers(1, 6),
@@ -51,12 +62,12 @@ TOKENS = st.tuples(st.integers(1, 3), st.sampled_from(["a", "b"]), st.integers(1
 STATES = st.sampled_from(["running", "failed", "cancelled", "partial", "succeeded"])
 
 
-def wish(revision: int, kind: str, **arguments: object) -> Wish:
-    return Wish(revision, kind, revision * 10, [0], "ann", arguments, str(arguments.get("run", "")))
+def wish(revision: int, kind: str, **arguments: object) -> CommandFact:
+    return CommandFact(revision, kind, revision * 10, [0], "ann", arguments, str(arguments.get("run", "")))
 
 
 @given(WISHES, st.randoms(use_true_random=False))
-def test_wishes_join_alike_in_any_order_and_number(wishes: list[Wish], rng: random.Random) -> None:
+def test_wishes_join_alike_in_any_order_and_number(wishes: list[CommandFact], rng: random.Random) -> None:
     expected = merge.desired(wishes)
     shuffled = wishes + rng.choices(wishes, k=3) if wishes else []
     rng.shuffle(shuffled)
@@ -64,7 +75,7 @@ def test_wishes_join_alike_in_any_order_and_number(wishes: list[Wish], rng: rand
 
 
 @given(WISHES)
-def test_cancel_is_absorbing(wishes: list[Wish]) -> None:
+def test_cancel_is_absorbing(wishes: list[CommandFact]) -> None:
     """No wish of any kind brings back a run that was asked for before a cancel."""
     cancelled = merge.desired([*wishes, wish(9, "cancel")])
     assert all(cancelled.cancelled(request) for request in cancelled.requests)
@@ -169,3 +180,22 @@ def test_an_ended_run_is_not_live() -> None:
     run.live[Writer("b.1")] = Progress({"0": Live((2, "b", 1), "leased")})
     run.ended["1"] = Ended("1", (1, "a", 1), "succeeded")
     assert {key: live.token for key, live in merge.live_shards(run).items()} == {"0": (2, "b", 1)}
+
+
+@pytest.mark.parametrize(
+    ("command", "kind", "arguments", "run"),
+    [
+        (Pause(), "pause", {}, ""),
+        (SetPriority(None), "priority", {"priority": None}, ""),
+        (ReplaceSpec(b"{}", 1), "replace", {"spec": b"{}", "generation": 1}, ""),
+        (ReplaceSpec(b"{}", cursor=None), "replace", {"spec": b"{}", "cursor": None}, ""),
+        (Undelete(0), "undelete", {"cancelled_at": 0}, ""),
+        (RetryRun("second", origin="first"), "retry", {"origin": "first"}, "second"),
+    ],
+)
+def test_commands_are_stored_as_version_1_0_reads_them(
+    command: Command, kind: str, arguments: dict[str, object], run: str
+) -> None:
+    fact = encode_command(command, revision=1, at_ms=2, indices=[0])
+    assert fact == CommandFact(1, kind, 2, [0], "", arguments, run)
+    assert decode_command(fact) == command

@@ -83,7 +83,7 @@ def superseded(facts: TaskFacts, run: str, root: str) -> list[str]:
 def left(request: Request, facts: TaskFacts) -> list[dict[str, object]]:
     """The dead letters of a replay that are still listed. Another replay may have cleared some of them."""
     listed = {letter.id for _, letter in merge.letters_of(facts)}
-    return [item for item in request.arguments.get("letters", ()) if item.get("id") in listed]
+    return [item for item in request.letters if item.get("id") in listed]
 
 
 def records(request: Request, facts: TaskFacts) -> tuple[object, ...]:
@@ -94,7 +94,7 @@ def records(request: Request, facts: TaskFacts) -> tuple[object, ...]:
     text "null".
     """
     waiting = {item["id"] for item in left(request, facts)}
-    letters = request.arguments.get("letters", ())
+    letters = request.letters
     return tuple(_get_record(letter) if letter.get("id") in waiting else None for letter in letters)
 
 
@@ -109,7 +109,7 @@ def passed(request: Request, facts: TaskFacts) -> tuple[int, ...]:
     transform 1. If there are no transforms, the first sink is 1.
     """
     steps = {letter.id: _step(letter.position) for _, letter in merge.letters_of(facts)}
-    return tuple(max(0, steps.get(item.get("id"), 0) - 1) for item in request.arguments.get("letters", ()))
+    return tuple(max(0, steps.get(item.get("id", ""), 0) - 1) for item in request.letters)
 
 
 def _step(position: object) -> int:
@@ -122,7 +122,7 @@ def _step(position: object) -> int:
 
 def replayed(request: Request, reported: Iterable[DeadLetter]) -> set[str]:
     """Ids of the dead letters that a replay set aside again. Their positions are their numbers, from 1."""
-    originals, again = request.arguments.get("letters", ()), set()
+    originals, again = request.letters, set()
     for letter in reported:
         index = letter.position[0] if isinstance(letter.position, list | tuple) else letter.position
         if isinstance(index, int) and 1 <= index <= len(originals):

@@ -56,11 +56,11 @@ def is_refresh_pending(work: LiveTask, generation: int) -> bool:
 
     If the refresh fails, the next run starts from the beginning too, so it must also replace the records.
     """
-    asked = any(request.arguments.get("refreshes") == generation for request in work.desired.requests)
+    asked = any(request.refreshes == generation for request in work.desired.requests)
     return asked and not any(run.published for run in merge.collected(work.facts, generation))
 
 
 def _accepts_sink(work: LiveTask, run: LiveRun) -> bool:
     """Tell whether the user has accepted the sinks for the run, or for the run that it retries."""
     retried = (request for request in work.desired.requests if request.run == run.request.origin)
-    return any(request.arguments.get("accept_sink") for request in (run.request, *retried))
+    return any(request.accept_sink for request in (run.request, *retried))

@@ -141,8 +141,6 @@ def _with_letters(work: LiveTask, summary: Summary) -> Summary:
     )
     past = {letter for run, letter in task.letters() if run <= summary.last}
     stored = {letter for run, letter in task.letters() if run in runs or run > summary.last}
-    stored.update(
-        one.get("id") for asked in work.desired.requests for one in asked.arguments.get("letters", ())
-    )
+    stored.update(one.get("id", "") for asked in work.desired.requests for one in asked.letters)
     unlisted = (task.erased | past) - {letter.id for _, letter in listed}
     return replace(summary, with_letters=runs, erased=sorted(unlisted & stored))

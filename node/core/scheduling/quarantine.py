@@ -12,7 +12,8 @@ from node.core.scheduling.run import LiveRun, LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
 from state import merge
-from state.facts import Wish, key_of
+from state.commands import Pause, encode_command
+from state.facts import key_of
 
 MAX_CRASHES = 3
 """Hangs and crashes without progress after which a task is quarantined."""
@@ -42,8 +43,12 @@ def count_crash(table: SchedulerState, work: LiveTask, run: LiveRun, shard: Live
     run.crashes = shard.stalled = 0  # after a resume, the task gets all its attempts again
     slot, batch, place = work.id
     reason = f"it hung or crashed its worker {MAX_CRASHES} times without progress; last error: {shard.error}"
-    pause = Wish(
-        work.desired.revision + 1, "pause", table.wall_ms, [place], "quarantine", {"quarantine": reason}
+    pause = encode_command(
+        Pause(reason),
+        revision=work.desired.revision + 1,
+        at_ms=table.wall_ms,
+        indices=[place],
+        by="quarantine",
     )
     table.write(slot, batch, key_of("w", batch, f"quarantine-{table.serial()}", table.writer), pause)
     table.notice(work, "paused", run=run.name, error=reason)

@@ -71,7 +71,7 @@ def prepare(table: SchedulerState, work: LiveTask, run: LiveRun) -> None:
         place = cursor_of(work, run.generation)
         run.since = None if place is None else (place, False)
     elif spec.mode == "range":
-        force = bool(run.request.arguments.get("force"))
+        force = run.request.force
         run.ranges = wanted_ranges(spec, covered_by(work, run.generation), force=force)
         if not run.ranges and not merge.notes(work.facts, run.generation):
             run.adopt_plan([])

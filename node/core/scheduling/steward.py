@@ -23,7 +23,7 @@ from state import facts as model
 from state import merge
 from state.entries import Batch
 from state.envelope import Writer
-from state.facts import Part, Wish
+from state.facts import CommandFact, Part
 from state.ledger import Change
 from state.merge import Request
 from state.replication.messages import Send
@@ -82,13 +82,13 @@ class Steward:
         for key, fact in changes:
             kind, _, rest = key.partition("|")
             batch = rest.partition("|")[0]
-            if isinstance(fact, Part | Wish):
+            if isinstance(fact, Part | CommandFact):
                 self.table.unsaved[slot, batch] = self.table.replicator.barrier()
             if isinstance(fact, Part):
                 self._fresh.add((slot, batch))
                 if slot not in self.table.mine:
                     self._dirty_slots.add(slot)
-            elif isinstance(fact, Wish):
+            elif isinstance(fact, CommandFact):
                 self._touched.update((slot, batch, index) for index in fact.indices)
             elif (
                 author != self.table.writer or kind == "l"
@@ -362,7 +362,7 @@ class Steward:
         if index not in entry.present:
             return
         facts = entry.tasks.get(index)
-        wanted = merge.desired(facts.wishes) if facts is not None else merge.NOTHING_DESIRED
+        wanted = merge.desired(facts.commands) if facts is not None else merge.NOTHING_DESIRED
         work = self.table.tasks.get(key)
         if work is None:
             work = self._open(key, entry, wanted)

@@ -242,7 +242,7 @@ class LiveTask:
             return False
         return revision > self.desired.cancelled_at and not any(
             wish.at_ms > request.at_ms if wish.kind in ("cancel", "delete") else wish.run == request.run
-            for wish in self.facts.wishes
+            for wish in self.facts.commands
         )
 
     def _name_of(self, ms: int) -> str:

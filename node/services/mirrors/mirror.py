@@ -23,7 +23,7 @@ from node.services.mirrors.rows import AHEAD, COMPARED, LETTERS, Row, Store, dif
 from sharding.ids import TaskId, parse
 from sharding.ownership import Token
 from state.envelope import Writer
-from state.facts import Outcomes, Part, Wish
+from state.facts import CommandFact, Outcomes, Part
 from state.ledger import Change, Ledger
 from state.snapshot import batch_of
 
@@ -223,7 +223,7 @@ def _places(key: str, fact: object) -> Iterable[int]:
             return range(fact.start, fact.start + len(fact.specs))
         case Outcomes():
             return BitMap().union(*(BitMap.deserialize(group.bits) for group in fact.groups))
-        case Wish():
+        case CommandFact():
             return fact.indices
     return [int(key.split("|")[2])]
 

@@ -29,6 +29,7 @@ from node.services.retention.rules import RULES, Rule, rule_of
 from node.services.retention.sinks import SinkErasures, long_call
 from sharding.ids import TaskId, parse
 from sharding.slots import slot_in
+from state.commands import Delete
 from state.facts import Letter
 from state.storage.archive import Rotten
 
@@ -251,7 +252,9 @@ class Sweeps:
             writer, key = self._core.writer, uuid.uuid4().hex
             await self._write(
                 slot,
-                user_facts.wish(ledger, batch, places, "delete", writer=writer, key=key, now_ms=wall_ms()),
+                user_facts.build_command_fact(
+                    ledger, batch, places, Delete(), writer=writer, key=key, now_ms=wall_ms()
+                ),
             )
         done.tasks = len(places)
 

@@ -1,24 +1,21 @@
 """Tasks: create, list, read, change and export them.
 
-routes.py        /v1/tasks
-bulk_routes.py   /v1/tasks/batch
-router.py        chooses the replica that answers
+submit.py        creates tasks
+bulk_routes.py   creates many tasks from one request
 group_commit.py  stores single submits that arrive together as one batch
 home_region.py   chooses the region of a new task
 roots.py         finds the folders that a task uses
-plan.py          says what a submit would do
-trial.py         has a worker read the first records of a task
-submit.py        creates tasks on a replica
-control.py       changes them there
-cursors.py       checks a cursor that a user sets
-write.py         waits until enough disks have a change
-read.py          reads tasks on a replica
-order.py         sorts a list
+preview.py       says what a submit would do, and reads the first records of a task
+listing.py       lists tasks, and groups failed ones by cause
+read.py          reads one task, and explains why it does not progress
 timeline.py      lists what has happened to a task
-failures.py      groups failed tasks by cause
+control.py       changes tasks
 export.py        streams the published rows
-histories.py     exports and imports tasks with their runs, for a move or a restore
-metrics.py       the numbers for Prometheus
+transfer.py      exports and imports tasks with their runs, for a move or a restore
+dead_letters.py  stores the dead letters of a shard
+replicas.py      finds a task, and chooses the replica that answers
+store.py         reads and writes tasks on a replica
 
-A submit goes from `routes` through `router` to `submit`, which answers from the facts that it has just written.
+Any node takes any request. A route sends a call through `replicas`, and the call's handler, in the same file, answers
+it on a replica from `store`.
 """

@@ -13,12 +13,18 @@ from aiohttp import web
 
 from collect_node.schema.tasks import BulkSubmitResult, Problem, RejectedLine
 from node.api.connections import CONNECTIONS
-from node.api.request import BODY_TIMEOUT, check_parameters, idempotency_key, parameter_flag, parameter_int
-from node.api.response import NDJSON, json_answer
-from node.api.route import KEY, Parameter, Route, own_tenant, part
+from node.api.context import Caller
+from node.api.request import (
+    BODY_TIMEOUT,
+    IdempotencyKey,
+)
+from node.api.response import (
+    NDJSON,
+    Reply,
+)
+from node.api.route import post
 from node.problems import Refused, count_errors, problem, refuse
-from node.services.tasks.router import TaskRouter
-from node.services.tasks.routes import DURABILITY
+from node.services.tasks.submit import Durability, Force, TaskSubmits
 from node.spec.check import Checked
 from node.spec.problems import InvalidSpec
 
@@ -48,9 +54,9 @@ class Batch:
     """The lines of one request, and the outcome of each."""
 
     def __init__(
-        self, tasks: TaskRouter, key: str, *, durability: int | None, force: bool, own: str | None = None
+        self, tasks: TaskSubmits, key: str, *, durability: int | None, force: bool, own: str | None = None
     ) -> None:
-        self._tasks, self._checker = tasks, tasks.checker(own)
+        self._tasks, self._checker = tasks, tasks.build_checker(own)
         self._key = key
         self._durability = durability
         self._force = force
@@ -143,27 +149,43 @@ def _invalid(error: InvalidSpec) -> Problem:
     return problem(422, "invalid", detail, errors=error.items, title="Invalid request")
 
 
-async def create_batch(request: web.Request) -> web.Response:
-    """200 with an id for each accepted line, and a problem for each refused one."""
-    check_parameters(request, "durability", "force")
-    if request.content_type != NDJSON:
-        raise refuse(415, "media-type", f"a batch needs Content-Type: {NDJSON}")
-    key = idempotency_key(request)
-    batch = Batch(
-        part(request, TaskRouter),
-        key,
-        durability=parameter_int(request, "durability", low=1, high=2),
-        force=parameter_flag(request, "force"),
-        own=own_tenant(request),
+class BulkSubmits:
+    tag = "tasks"
+
+    def __init__(self, submits: TaskSubmits) -> None:
+        self._submits = submits
+
+    @post(
+        "/v1/tasks/batch",
+        role="operator",
+        scope="tenant",
+        body=str,
+        media=(NDJSON,),
+        problems=(415, 429, 503, 507),
     )
-    try:
-        async with contextlib.aclosing(read_groups(request)) as groups:
-            async for lines in groups:
-                await batch.add(lines)
-        answer = await batch.answer()
-    finally:
-        await batch.abandon()
-    return json_answer(answer, headers={"Idempotency-Key": key})
+    async def create_tasks(
+        self,
+        request: web.Request,
+        caller: Caller,
+        *,
+        key: IdempotencyKey,
+        durability: Durability = None,
+        force: Force = False,
+    ) -> Reply[BulkSubmitResult]:
+        """Create many tasks, one JSON object per line. An invalid line does not block the others.
+
+        The answer is 200, with an id for each accepted line and a problem for each refused one.
+        """
+        if request.content_type != NDJSON:
+            raise refuse(415, "media-type", f"a batch needs Content-Type: {NDJSON}")
+        batch = Batch(self._submits, key, durability=durability, force=force, own=caller.tenant)
+        try:
+            async with contextlib.aclosing(read_groups(request)) as groups:
+                async for lines in groups:
+                    await batch.add(lines)
+            return Reply(await batch.answer(), {"Idempotency-Key": key})
+        finally:
+            await batch.abandon()
 
 
 async def read_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]:
@@ -214,30 +236,3 @@ def _check_size(size: int, count: int, rest: bytes) -> None:
         )
     if len(rest) > MAX_LINE:
         raise refuse(413, "too-large", f"a line is at most {MAX_LINE} bytes")
-
-
-ROUTES = (
-    Route(
-        method="POST",
-        path="/v1/tasks/batch",
-        handler=create_batch,
-        name="create_tasks",
-        about="Create many tasks, one JSON object per line. An invalid line does not block the others.",
-        tag="tasks",
-        role="operator",
-        scope="tenant",
-        parameters=(
-            DURABILITY,
-            Parameter(
-                "force",
-                "Collect everything again: covered ranges, and incremental tasks from their start.",
-                bool,
-            ),
-            KEY,
-        ),
-        body=str,
-        media=(NDJSON,),
-        answers={200: BulkSubmitResult},
-        problems=(415, 429, 503, 507),
-    ),
-)

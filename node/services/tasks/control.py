@@ -1,27 +1,87 @@
-"""Changes tasks in the slots that this node holds: run, pause, resume, cancel, retry, edit, delete."""
+"""Changes tasks: run, pause, resume, cancel, retry, edit, delete.
 
+`TaskControls` takes the request on any node. `TaskChanger` turns it into commands on a replica, and writes them.
+"""
+
+import asyncio
+import contextlib
 import uuid
-from typing import Any
+from collections.abc import Iterator
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
+from aiohttp import web
+from msgspec import UNSET, UnsetType
 
-from collect_node.schema.spec import PluginTable, TaskSpec
-from collect_node.schema.tasks import TERMINAL, DeadLetterItem
+from collect_node.plugin import Source, ordering
+from collect_node.schema.cluster import MatchCount
+from collect_node.schema.spec import NewTask, PluginTable, TaskSpec
+from collect_node.schema.tasks import (
+    TERMINAL,
+    Task,
+    is_selected,
+)
+from node.api.context import Caller, record_change
+from node.api.request import (
+    IdempotencyKey,
+    IfMatch,
+    Nothing,
+    PatchBody,
+    RetryBody,
+    RunBody,
+    decode_task,
+    given,
+    read_body,
+    read_table,
+)
+from node.api.response import (
+    ENCODER,
+    JSON,
+    TOML,
+    Reply,
+)
+from node.api.route import delete, patch, post, put
+from node.api.signature import From, Param
+from node.calls import (
+    Call,
+    handles,
+)
 from node.clock import wall_ms
 from node.core import user_facts
+from node.core.scheduling.run_start import cursor_of
 from node.core.task_view import TaskReader
-from node.core.user_facts import FactOf
-from node.problems import refuse
-from node.services.tasks.cursors import full_refresh, state_change
-from node.services.tasks.read import TaskReads, plain
-from node.services.tasks.write import TaskWrites, run_name
+from node.problems import Refused, bad_parameter, refuse
+from node.services.tasks.listing import QueryFilter, TaskFilter, TaskLists
+from node.services.tasks.replicas import (
+    PathTask,
+    ReadTask,
+    Replicas,
+    TaskRef,
+)
+from node.services.tasks.store import TaskStore, name_run
+from node.services.tasks.submit import TaskSubmits, refused_if_invalid
 from node.spec import credentials
 from node.spec.effective import decode_spec
+from node.spec.model import Section
 from plugins.option_renames import to_current_spelling
 from plugins.registry import Registry
 from sharding.ids import parse
 from state import merge
-from state.facts import Wish
+from state.commands import (
+    COMMAND_TYPES,
+    AbandonRun,
+    ChangeLimits,
+    ChangeRetryPolicy,
+    Command,
+    MarkNormal,
+    MarkUnusual,
+    ReplaceSpec,
+    ReplayLetters,
+    Resume,
+    RetryRun,
+    SetPriority,
+    StartRun,
+)
 
 MAX_REPLAY = 512 << 10
 """Maximum bytes of records in one replay. They travel as one fact, and a fact may not exceed 1 MiB."""
@@ -29,150 +89,387 @@ ANEW = (
     "source, sinks, transforms, mode, incremental or the range's field have changed: the next run starts over, without "
     "cursor and coverage, and what it publishes replaces everything collected before (upsert keeps it)"
 )
-WISHES = frozenset({"pause", "resume", "cancel", "delete"})
+MAX_CURSOR_BYTES = 256 << 10
+_COMMAND_KINDS = {
+    "state": ("replace",),
+    "patch": ("priority", "limits", "retry-policy"),
+    "retry": ("retry", "letters", "retry-policy"),
+}
+"""The kinds of command that an action can write, if they are not simply its name."""
 
 
-class Controls:
-    def __init__(self, reads: TaskReads, writes: TaskWrites, registry: Registry) -> None:
-        self.core, self.reads, self.writes, self.registry = writes.core, reads, writes, registry
+class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """The arguments of all actions. Only those that are set are sent."""
 
-    async def control(self, arguments: dict[str, Any]) -> Any:
-        """Change one task. Returns the task after the change."""
-        self.writes.check_intake()
-        task = parse(arguments["id"])
-        if task is not None:
-            self.writes.driver.compactor.unarchive(task.slot, task.batch)
-        reader = self.reads.known(arguments["id"])
-        action, details = arguments["action"], dict(arguments["arguments"])
-        kinds = {
-            "state": ("replace",),
-            "patch": ("priority", "limits", "retry-policy"),
-            "retry": ("retry", "letters", "retry-policy"),
-        }
-        for kind in kinds.get(action, (action,)):
-            if user_facts.already_requested(reader.entry, kind, arguments["key"], [reader.id.place]):
-                return plain(reader.task())
-        reader = self.reads.reader(arguments["id"])
-        expected = arguments.get("if_match")
-        if expected is not None and expected != reader.desired.revision:
-            detail = f"the task is at revision {reader.desired.revision}, If-Match names {expected}"
-            raise refuse(412, "revision", f"{detail}; read it again and repeat the change")
-        facts = self._facts_of(reader, action, details, arguments)
-        if facts:
-            before = reader.task()
-            await self.writes.write(reader.id.slot, facts)
-            if action == "delete":
-                return plain(before)
-        told = TaskReader(self.core, reader.id, wall_ms()).task()
-        if action == "replace" and any(
-            isinstance(fact, Wish) and fact.arguments.get("generation") for _, _, fact in facts
-        ):
-            told.warnings.append(ANEW)
-        if action == "replace":
-            told.warnings += credentials.warnings(decode_spec(details["spec"]))
-        return plain(told)
+    # run: see `RunBody`
+    full_refresh: bool = False
+    accept_sink: bool = False
+    # retry: see `RetryBody`
+    strategy: str | None = None
+    attempts: int | None = None
+    delay: float | None = None
+    max_delay: float | None = None
+    letters: list[dict[str, Any]] | None = None
+    codes: list[str] | None = None
+    ids: list[str] | None = None
+    dead_letters: bool = False
+    # patch: see `PatchBody`
+    priority: int | UnsetType | None = UNSET
+    limits: dict[str, Any] | UnsetType | None = UNSET
+    retry: dict[str, Any] | UnsetType | None = UNSET
+    # replace: the canonical spec
+    spec: bytes = b""
+    # state: the cursor as JSON; without it the task starts over
+    cursor: bytes | None = None
+    # normal, unusual: see `NormalBody`
+    run: str | UnsetType | None = UNSET
 
-    def _facts_of(
-        self, reader: TaskReader, action: str, details: dict[str, Any], arguments: dict[str, Any]
-    ) -> list[FactOf]:
-        ledger = self.core.replicator.ledger(reader.id.slot)
 
-        def wish(kind: str, values: dict[str, Any], run: str = "") -> FactOf:
-            return self.writes.wish(
-                ledger, reader.id.batch, reader.id.place, kind, arguments["key"], values, run
+class ControlTask(Call[Task], name="control"):
+    """Any node -> a replica: change one task. Answer: the task after the change; for delete, as it was before.
+
+    `action`: run, pause, resume, cancel, retry, delete, discard, patch, replace, state, normal or unusual.
+    """
+
+    id: str
+    action: str
+    arguments: ControlOptions
+    key: str
+    if_match: int | None = None
+
+
+class StateBody(Section):
+    """`cursor`: a value of the incremental field, or a position of the source."""
+
+    cursor: Any
+
+
+class NormalBody(Section):
+    """`run`: its id; by default the last unusual run. `undo`: remove the mark."""
+
+    run: str | None = None
+    undo: bool = False
+
+
+class _Change(NamedTuple):
+    """A request that changes one task."""
+
+    request: web.Request
+    task: TaskRef
+    key: str
+    if_match: int | None
+
+
+def _read_change(request: web.Request, task: PathTask, key: IdempotencyKey, if_match: IfMatch) -> _Change:
+    return _Change(request, task, key, if_match)
+
+
+Change = Annotated[_Change, From(_read_change)]
+_ACTION_BODIES: dict[str, type[Section]] = {"run": RunBody, "retry": RetryBody}
+_CHANGE: dict[str, Any] = {"role": "operator", "scope": "tenant", "problems": (404, 409, 412, 503, 507)}
+_CHANGE_WITH_BODY: dict[str, Any] = {**_CHANGE, "problems": (404, 409, 412, 422, 503, 507)}
+"""For a route that reads its body itself."""
+
+
+class TaskControls:
+    tag = "control"
+
+    def __init__(self, replicas: Replicas, submits: TaskSubmits, lists: TaskLists) -> None:
+        self._replicas, self._submits, self._lists = replicas, submits, lists
+
+    @post(
+        "/v1/tasks/{id}/{action:pause|resume|cancel}", name="{action}_task", body=Nothing, **_CHANGE_WITH_BODY
+    )
+    @post("/v1/tasks/{id}/{action:run}", name="run_task", body=RunBody, **_CHANGE_WITH_BODY)
+    @post("/v1/tasks/{id}/{action:retry}", name="retry_task", body=RetryBody, **_CHANGE_WITH_BODY)
+    async def control_task(self, change: Change, action: str) -> Reply[Task]:
+        """Ask one task to {action}."""
+        return await self._apply_change(change, action, await _read_options(change.request, action))
+
+    @post(
+        "/v1/tasks:{action:pause|resume|cancel|delete}",
+        name="{action}_tasks",
+        body=Nothing,
+        **_CHANGE_WITH_BODY,
+    )
+    @post("/v1/tasks:{action:run}", name="run_tasks", body=RunBody, **_CHANGE_WITH_BODY)
+    @post("/v1/tasks:{action:retry}", name="retry_tasks", body=RetryBody, **_CHANGE_WITH_BODY)
+    async def control_tasks(
+        self,
+        request: web.Request,
+        action: str,
+        *,
+        selection: QueryFilter,
+        key: IdempotencyKey,
+        select_all: Annotated[
+            bool, Param("Select all tasks. Required if no filter is given.", "all")
+        ] = False,
+    ) -> Reply[MatchCount]:
+        """Apply `{action}` to all tasks that match the filter.
+
+        Without a filter, `all=true` is required, so that a forgotten filter cannot stop everything.
+        """
+        if not (select_all or any(selection._replace(tenant=request.query.get("tenant")))):
+            raise bad_parameter(
+                "all", "no filter is given; all=true means all tasks", allowed=list(TaskFilter._fields)
             )
+        return await self._change_matching(request, action, selection, key)
 
-        state = reader.state()[0]
-        if action in WISHES:
-            if action in ("pause", "cancel") and state in TERMINAL:
-                if action == "cancel" and state == "cancelled":
-                    return []
-                raise refuse(409, "over", f"the task is {state}; there is nothing to {action}")
-            if action == "resume" and state in TERMINAL and not reader.desired.paused:
+    @post(
+        "/v1/tenants/{tenant}/{action:pause|resume|cancel}",
+        name="{action}_tenant",
+        body=Nothing,
+        **_CHANGE_WITH_BODY,
+    )
+    @post("/v1/tenants/{tenant}/{action:run}", name="run_tenant", body=RunBody, **_CHANGE_WITH_BODY)
+    @post("/v1/tenants/{tenant}/{action:retry}", name="retry_tenant", body=RetryBody, **_CHANGE_WITH_BODY)
+    async def control_tenant(
+        self, request: web.Request, tenant: str, action: str, key: IdempotencyKey
+    ) -> Reply[MatchCount]:
+        """Ask all tasks of a tenant to {action}."""
+        return await self._change_matching(request, action, TaskFilter(tenant=tenant), key)
+
+    @put("/v1/tasks/{id}", body=NewTask, media=(JSON, TOML), **_CHANGE_WITH_BODY)
+    async def replace_task(self, change: Change, caller: Caller) -> Reply[Task]:
+        """Replace the task's spec."""
+        task_file = decode_task(change.request, await read_body(change.request))
+        with refused_if_invalid():
+            spec = self._submits.build_checker(caller.tenant).check_object(task_file)
+        await self._submits.run_service_checks([spec])
+        reply = await self._apply_change(change, "replace", ControlOptions(spec=spec.data))
+        reply.value.warnings += spec.hints
+        return reply
+
+    @patch("/v1/tasks/{id}", body=PatchBody, body_required=True, **_CHANGE_WITH_BODY)
+    async def change_task(self, change: Change) -> Reply[Task]:
+        """Change priority, limits or retry. Fields that the body omits keep their values."""
+        body, table = await read_table(change.request, PatchBody)
+        return await self._apply_change(change, "patch", ControlOptions(**given(body, table)))
+
+    @delete("/v1/tasks/{id}", **_CHANGE)
+    async def delete_task(self, change: Change) -> Reply[Task]:
+        """Delete the task, and return it as it was."""
+        return await self._apply_change(change, "delete", ControlOptions())
+
+    @put("/v1/tasks/{id}/state", **_CHANGE)
+    async def set_state(self, change: Change, body: StateBody) -> Reply[Task]:
+        """Move the cursor. The next run continues from there."""
+        return await self._apply_change(change, "state", ControlOptions(cursor=ENCODER.encode(body.cursor)))
+
+    @delete("/v1/tasks/{id}/state", **_CHANGE)
+    async def reset_state(self, change: Change) -> Reply[Task]:
+        """Forget cursor and coverage. The next run replaces the result."""
+        return await self._apply_change(change, "state", ControlOptions())
+
+    @delete("/v1/tasks/{id}/dead-letters", **_CHANGE)
+    async def discard_dead_letters(self, change: Change) -> Reply[Task]:
+        """Delete all dead letters of a task without delivering them."""
+        return await self._apply_change(change, "discard", ControlOptions())
+
+    @post("/v1/tasks/{id}/normal", **_CHANGE)
+    async def mark_normal(self, change: Change, body: NormalBody) -> Reply[Task]:
+        """Say that an unusual run was normal. Runs like it raise no alert."""
+        return await self._apply_change(
+            change, "unusual" if body.undo else "normal", ControlOptions(run=body.run)
+        )
+
+    async def _apply_change(self, change: _Change, action: str, options: ControlOptions) -> Reply[Task]:
+        """Have a replica change the task, and tell the audit log."""
+        task_id, before = await self._replicas.find_id(change.task), None
+        with contextlib.suppress(Refused):  # the change itself says what is wrong
+            before = _select_audited(await self._replicas.read(task_id.slot, ReadTask(str(task_id))))
+        call = ControlTask(str(task_id), action, options, change.key, change.if_match)
+        task = await self._replicas.write(task_id.slot, call)
+        record_change(change.request, before, None if action == "delete" else _select_audited(task))
+        return Reply(task, {"ETag": f'"{task.revision}"', "Idempotency-Key": change.key})
+
+    async def _change_matching(
+        self, request: web.Request, action: str, selection: TaskFilter, key: str
+    ) -> Reply[MatchCount]:
+        """Change all matching tasks, a page at a time. Skip those whose state does not allow the action."""
+        options, changed, cursor = await _read_options(request, action), 0, None
+
+        async def change_task(task: Task) -> Task:
+            slot = (await self._replicas.find_id(TaskRef(task.id))).slot
+            return await self._replicas.write(slot, ControlTask(task.id, action, options, f"{key}/{task.id}"))
+
+        while True:
+            page = await self._lists.fetch_page(selection, limit=500, cursor=cursor)
+            changes = (change_task(task) for task in page.items if is_selected(task, action, selection.state))
+            for result in await asyncio.gather(*changes, return_exceptions=True):
+                if isinstance(result, Task):
+                    changed += 1
+                elif not (isinstance(result, Refused) and result.problem.status == 409):
+                    raise result
+            if (cursor := page.next) is None:
+                record_change(request, None, {"tasks": changed})
+                return Reply(MatchCount(told=changed), {"Idempotency-Key": key})
+
+
+async def _read_options(request: web.Request, action: str) -> ControlOptions:
+    body, _ = await read_table(request, _ACTION_BODIES.get(action, Nothing))
+    return ControlOptions(**msgspec.structs.asdict(body))
+
+
+def _select_audited(task: Task) -> dict[str, Any]:
+    return {**task.spec, "priority": task.priority, "state": task.state}
+
+
+class TaskChanger:
+    """Answers the calls of `TaskControls` for the slots that this node holds."""
+
+    def __init__(self, store: TaskStore, registry: Registry) -> None:
+        self._store, self._registry = store, registry
+
+    @handles
+    async def change_task(self, call: ControlTask) -> Task:
+        store = self._store
+        store.health.check_intake()
+        if (task_id := parse(call.id)) is not None:
+            store.driver.compactor.unarchive(task_id.slot, task_id.batch)
+        reader = store.open_even_if_deleted(call.id)
+        for kind in _COMMAND_KINDS.get(call.action, (call.action,)):
+            if user_facts.already_requested(reader.entry, kind, call.key, [reader.id.place]):
+                return reader.task()
+        reader = store.open_task(call.id)
+        if call.if_match not in (None, reader.desired.revision):
+            detail = f"the task is at revision {reader.desired.revision}, If-Match names {call.if_match}"
+            raise refuse(412, "revision", f"{detail}; read it again and repeat the change")
+        commands, before = self._list_commands(reader, call), reader.task()
+        facts = store.build_facts(reader.id, commands, call.key)
+        if call.action == "discard":
+            ids = merge.listed_letter_ids(reader.facts)
+            facts = user_facts.erase_letters(
+                reader.id, reader.facts, ids, writer=store.core.writer, key=uuid.uuid4().hex
+            )
+        if facts:
+            await store.write_facts(reader.id.slot, facts)
+        task = before if call.action == "delete" else TaskReader(store.core, reader.id, wall_ms()).task()
+        if call.action == "replace":
+            if any(isinstance(command, ReplaceSpec) and command.generation for command in commands):
+                task.warnings.append(ANEW)
+            task.warnings += credentials.warnings(decode_spec(call.arguments.spec))
+        return task
+
+    def _list_commands(self, reader: TaskReader, call: ControlTask) -> list[Command]:
+        """List the commands that carry out the action. Raises Refused if the task's state does not allow it."""
+        options, state, run_key = call.arguments, reader.state()[0], f"{reader.id}|{call.key}"
+        commands: list[Command]
+        match call.action:
+            case "cancel" if state == "cancelled":
+                commands = []
+            case "pause" | "cancel" if state in TERMINAL:
+                raise refuse(409, "over", f"the task is {state}; there is nothing to {call.action}")
+            case "resume" if state in TERMINAL and not reader.desired.paused:
                 remedy = "`collect retry` runs it again"
                 raise refuse(409, "over", f"the task is {state}; there is nothing to resume; {remedy}")
-            # resume in any other state too: the pause may not have arrived here yet
-            restart = _restart_if_corrected(reader, wish, arguments["key"]) if action == "resume" else []
-            return [wish(action, {}), *restart]
-        if action == "run":
-            if state in ("running", "pending"):
-                raise refuse(409, "running", f"the task is {state}; run it again when this run has ended")
-            facts = []
-            values: dict[str, Any] = {"accept_sink": True} if details.get("accept_sink") else {}
-            if details.get("full_refresh"):
-                change = full_refresh(reader, self.registry)
-                facts.append(wish("replace", change))
-                values = {
-                    "accept_sink": True,
-                    "refreshes": reader.effective.generation + change["generation"],
-                }
-            return [*facts, wish("run", values, run_name("run", reader, f"{reader.id}|{arguments['key']}"))]
-        if action == "patch":
-            names = {"priority": "priority", "limits": "limits", "retry": "retry-policy"}
-            return [
-                wish(names[field], {field: value})
-                for field, value in sorted(details.items())
-                if field in names
-            ]
-        if action == "replace":
-            spec = decode_spec(details["spec"])
-            if spec.name != reader.entry.name or spec.tenant != reader.entry.tenant:
-                raise refuse(409, "identity", "a task keeps its name and tenant; submit another task instead")
-            if spec == reader.effective.current:
-                return []
-            before = reader.effective.spec
-            fresh = int(identity(spec, self.registry) != identity(before, self.registry))
-            timed = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
-            change = {"spec": details["spec"], "generation": fresh, "rescheduled": timed, "edited": True}
-            return [wish("replace", change)]
-        if action in ("normal", "unusual"):
-            return [wish(action, {}, _judged(reader, action, details["run"]))]
-        if action == "state":
-            return [wish("replace", state_change(reader, details, self.registry))]
-        if action == "discard":
-            ids = merge.listed_letter_ids(reader.facts)
-            return user_facts.erase_letters(
-                reader.id, reader.facts, ids, writer=self.core.writer, key=uuid.uuid4().hex
-            )
-        if action == "retry":
-            return self._retry(reader, details, wish, arguments["key"])
-        raise refuse(400, "action", f"unknown action {action!r}")
-
-    def _retry(self, reader: TaskReader, details: dict[str, Any], wish: Any, key: str) -> list[FactOf]:
-        if any(details.get(name) for name in ("letters", "codes", "ids", "dead_letters")):
-            letters = _chosen(reader.dead_letters(), details)
-            if not letters:
-                raise refuse(409, "no-letters", "no dead letter of this task matches; `errors` lists them")
-            size = len(msgspec.json.encode(letters))
-            if size > MAX_REPLAY:
-                limit = f"at most {MAX_REPLAY >> 10} KiB of records can be replayed at once, these are {size >> 10}"
-                remedy = (
-                    "write them to a file with `collect errors`, and replay it with `collect retry --file`"
-                )
-                raise refuse(413, "too-many-letters", f"{limit}; {remedy}")
-            run = run_name("letters", reader, f"{reader.id}|{key}")
-            return [wish("letters", {"letters": letters}, run)]
-        state = reader.state()[0]
-        policy = {
-            k: details[k]
-            for k in ("strategy", "attempts", "delay", "max_delay")
-            if details.get(k) is not None
-        }
-        facts = [wish("retry-policy", {"retry": policy})] if policy else []
-        runs = [run for run in reader.runs() if run.state in ("failed", "cancelled", "partial")]
-        if state in ("failed", "cancelled", "scheduled", "partial") and (runs or state == "cancelled"):
-            origin = runs[-1].id if runs and runs[-1].state != "partial" else ""
-            replay = next(
-                (r for r in reader.desired.requests if r.kind == "letters" and r.run == origin), None
-            )
-            kind, values = ("letters", replay.arguments) if replay else ("retry", {"origin": origin})
-            facts.append(wish(kind, values, run_name(kind, reader, f"{reader.id}|{key}")))
-        elif not policy:
-            raise refuse(409, "not-failed", f"the task is {state}; only failed or cancelled runs are retried")
-        return facts
+            case "resume":  # in any other state too: the pause may not have arrived here yet
+                commands = [Resume(), *_restart_if_corrected(reader, run_key)]
+            case "pause" | "cancel" | "delete":
+                commands = [COMMAND_TYPES[call.action]()]
+            case "run":
+                commands = _start_run(reader, options, run_key, self._registry)
+            case "retry" if options.letters or options.codes or options.ids or options.dead_letters:
+                commands = [
+                    ReplayLetters(name_run("letters", reader, run_key), _choose_letters(reader, options))
+                ]
+            case "retry":
+                commands = _retry_run(reader, options, run_key)
+            case "patch":
+                commands = list(_patch_spec(options))
+            case "replace":
+                commands = _replace_spec(reader, options.spec, self._registry)
+            case "state":
+                commands = [_set_cursor(reader, options.cursor, self._registry)]
+            case "normal" | "unusual":
+                commands = [_mark_run(reader, call.action, options.run or None)]
+            case "discard":
+                commands = []
+            case _:
+                raise refuse(400, "action", f"unknown action {call.action!r}")
+        return commands
 
 
-def _restart_if_corrected(reader: TaskReader, wish: Any, key: str) -> list[FactOf]:
+def _start_run(
+    reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry
+) -> list[Command]:
+    if (state := reader.state()[0]) in ("running", "pending"):
+        raise refuse(409, "running", f"the task is {state}; run it again when this run has ended")
+    run = name_run("run", reader, run_key)
+    if not options.full_refresh:
+        return [StartRun(run, accept_sink=options.accept_sink)]
+    refresh = _start_over(reader, registry)
+    return [
+        refresh,
+        StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.generation),
+    ]
+
+
+def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> list[Command]:
+    """Change the retry policy if one is given, and retry the last run that did not succeed."""
+    names = ("strategy", "attempts", "delay", "max_delay")
+    policy = {name: value for name in names if (value := getattr(options, name)) is not None}
+    commands: list[Command] = [ChangeRetryPolicy(policy)] if policy else []
+    state = reader.state()[0]
+    runs = [run for run in reader.runs() if run.state in ("failed", "cancelled", "partial")]
+    if state in ("failed", "cancelled", "scheduled", "partial") and (runs or state == "cancelled"):
+        origin = runs[-1].id if runs and runs[-1].state != "partial" else ""
+        for request in reader.desired.requests:
+            if request.kind == "letters" and request.run == origin:
+                return [*commands, ReplayLetters(name_run("letters", reader, run_key), request.letters)]
+        return [*commands, RetryRun(name_run("retry", reader, run_key), origin)]
+    if not policy:
+        raise refuse(409, "not-failed", f"the task is {state}; only failed or cancelled runs are retried")
+    return commands
+
+
+def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[str, Any]]:
+    """Choose the dead letters to replay: the given ones that are still listed, possibly edited, or those that match."""
+    listed = reader.dead_letters()
+    if options.letters:
+        ids = {letter.id for letter in listed}
+        letters = [
+            {"id": item["id"], "record": item.get("record")}
+            for item in options.letters
+            if item.get("id") in ids
+        ]
+    else:
+        codes, ids = set(options.codes or ()), set(options.ids or ())
+        letters = [
+            {"id": letter.id, "record": letter.record}
+            for letter in listed
+            if (not codes or letter.code in codes) and (not ids or letter.id in ids)
+        ]
+    if not letters:
+        raise refuse(409, "no-letters", "no dead letter of this task matches; `errors` lists them")
+    if (size := len(msgspec.json.encode(letters))) > MAX_REPLAY:
+        limit = f"at most {MAX_REPLAY >> 10} KiB of records can be replayed at once, these are {size >> 10}"
+        remedy = "write them to a file with `collect errors`, and replay it with `collect retry --file`"
+        raise refuse(413, "too-many-letters", f"{limit}; {remedy}")
+    return letters
+
+
+def _patch_spec(options: ControlOptions) -> Iterator[Command]:
+    if options.limits is not UNSET:
+        yield ChangeLimits(options.limits)
+    if options.priority is not UNSET:
+        yield SetPriority(options.priority)
+    if options.retry is not UNSET:
+        yield ChangeRetryPolicy(options.retry)
+
+
+def _replace_spec(reader: TaskReader, canonical: bytes, registry: Registry) -> list[Command]:
+    spec, before = decode_spec(canonical), reader.effective.spec
+    if spec.name != reader.entry.name or spec.tenant != reader.entry.tenant:
+        raise refuse(409, "identity", "a task keeps its name and tenant; submit another task instead")
+    if spec == reader.effective.current:
+        return []
+    starts_over = identity(spec, registry) != identity(before, registry)
+    rescheduled = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
+    return [ReplaceSpec(canonical, generation=int(starts_over), rescheduled=rescheduled, edited=True)]
+
+
+def _restart_if_corrected(reader: TaskReader, run_key: str) -> list[Command]:
     """Replace the open run of a quarantined task if the task was changed after that run was requested.
 
     A run keeps the spec with which it began, so resuming it would only repeat the fault. A retry continues from the
@@ -181,18 +478,17 @@ def _restart_if_corrected(reader: TaskReader, wish: Any, key: str) -> list[FactO
     request = reader.work.next_request() if reader.desired.quarantine else None
     if request is None or request.kind == "letters":
         return []
-    if not any(known.kind == "replace" and known.at_ms > request.at_ms for known in reader.facts.wishes):
+    if not any(known.kind == "replace" and known.at_ms > request.at_ms for known in reader.facts.commands):
         return []
-    retry = run_name("retry", reader, f"{reader.id}|{key}")
-    return [wish("abandon", {}, request.run), wish("retry", {"origin": request.run}, retry)]
+    return [AbandonRun(request.run), RetryRun(name_run("retry", reader, run_key), origin=request.run)]
 
 
-def _judged(reader: TaskReader, verdict: str, run: str | None) -> str:
-    """The run to mark as normal, or as unusual again. By default the last eligible run."""
+def _mark_run(reader: TaskReader, verdict: str, run: str | None) -> Command:
+    """Mark a run as normal, or as unusual again. By default the last eligible run."""
     unusual = [name for name, past in reader.work.past.recent.items() if past.anomalies]
     runs = unusual if verdict == "normal" else sorted(reader.desired.normal)
     if runs and run in (None, *runs):
-        return run or runs[-1]
+        return (MarkNormal if verdict == "normal" else MarkUnusual)(run or runs[-1])
     which = f"run {run[:64]!r} is not" if run else "no recent run is"
     state = "unusual" if verdict == "normal" else "marked as normal"
     raise refuse(409, "no-such-run", f"{which} {state}; `collect show TASK --runs` lists the runs")
@@ -215,18 +511,60 @@ def _weighty(kind: str, table: PluginTable, registry: Registry) -> PluginTable:
     return {name: value for name, value in options.items() if name not in plugin.operational_options}
 
 
-def _chosen(letters: list[DeadLetterItem], details: dict[str, Any]) -> list[dict[str, Any]]:
-    """The dead letters to replay: the given ones that are still listed, possibly edited; or else those that match."""
-    listed = {letter.id: letter for letter in letters}
-    if details.get("letters"):
-        return [
-            {"id": item.get("id", ""), "record": item.get("record")}
-            for item in details["letters"]
-            if item.get("id") in listed
-        ]
-    codes, ids = set(details.get("codes") or ()), set(details.get("ids") or ())
-    return [
-        {"id": letter.id, "record": letter.record}
-        for letter in letters
-        if (not codes or letter.code in codes) and (not ids or letter.id in ids)
-    ]
+def _set_cursor(reader: TaskReader, encoded_cursor: bytes | None, registry: Registry) -> ReplaceSpec:
+    """Build the command that sets the cursor. Without one the task starts over. Raises Refused 409."""
+    spec = reader.effective.current
+    source = registry.find_source(spec.source["plugin"]) or Source
+    compares = source.tracks_changes and source.modes == {"full"}  # as a crawl does
+    if (spec.mode == "full" and not compares) or not source.replayable:
+        why = 'its mode is "full"' if spec.mode == "full" else "its source gives each record only once"
+        raise refuse(409, "no-state", f"the task has no state that you can change: {why}")
+    _require_idle(reader)
+    canonical = msgspec.json.encode(spec, order="deterministic")
+    if encoded_cursor is None:
+        return ReplaceSpec(canonical, generation=1)
+    if len(encoded_cursor) > MAX_CURSOR_BYTES:
+        raise refuse(409, "cursor", f"a cursor may have at most {MAX_CURSOR_BYTES >> 10} KiB")
+    cursor = msgspec.json.decode(encoded_cursor)
+    if spec.incremental is not None:
+        return ReplaceSpec(
+            canonical, cursor=_normalize_cursor(cursor_of(reader.work, reader.effective.generation), cursor)
+        )
+    if not source.resumes_last_run:
+        raise refuse(409, "no-state", "the task has no cursor; `collect state reset` makes it start over")
+    return ReplaceSpec(canonical, cursor=cursor)
+
+
+def _start_over(reader: TaskReader, registry: Registry) -> ReplaceSpec:
+    """Build the command that starts the task over, whatever its sinks hold. Raises Refused 409.
+
+    Sinks refuse older generations, so the new one is above any that a stopped run has seen in a sink.
+    """
+    spec, generation = reader.effective.current, reader.effective.generation
+    if not (registry.find_source(spec.source["plugin"]) or Source).replayable:
+        detail = "the source gives each record only once, so the task cannot collect everything again"
+        raise refuse(409, "no-state", f"{detail}; --accept-sink continues with the sink as it is")
+    _require_idle(reader)
+    seen = [fact.sink_generation or 0 for run in reader.facts.runs.values() for fact in run.facts.values()]
+    step = max([generation, *seen]) + 1 - generation
+    return ReplaceSpec(msgspec.json.encode(spec, order="deterministic"), generation=step)
+
+
+def _require_idle(reader: TaskReader) -> None:
+    if reader.work.run is not None or any(
+        run.started_at and run.state not in TERMINAL for run in reader.runs()
+    ):
+        raise refuse(409, "running", "the task is in the middle of a run; wait until the run has ended")
+
+
+def _normalize_cursor(before: Any, cursor: Any) -> Any:
+    """The cursor in its stored form. It must be comparable with the one before."""
+    if ordering.is_text_cursor(before) and isinstance(cursor, str | int) and not ordering.is_text(cursor):
+        return {"text": str(cursor)}
+    old, new = ordering.to_sort_key(before), ordering.to_sort_key(cursor)
+    if new is None or (old is not None and old[0] != new[0]):
+        example = "" if old is None else f", such as {ordering.unwrap_cursor(before)!r}"
+        raise refuse(
+            409, "cursor", f"the cursor {cursor!r:.100} is not a value of the incremental field{example}"
+        )
+    return ordering.from_sort_key(new) if new[0] == ordering.NUMBER else cursor

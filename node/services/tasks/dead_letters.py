@@ -11,8 +11,7 @@ from node.execution.plugin_calls import StoreDeadLetters
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer, Routes
 from node.service import Host
-from node.services.tasks.read import TaskReads
-from node.services.tasks.write import require_disks
+from node.services.tasks.store import TaskStore, require_disks
 from sharding.ids import parse
 from sharding.ownership import NO_TOKEN, Token
 from state.facts import Letter, Letters, key_of
@@ -33,9 +32,8 @@ class WriteDeadLetters(Call[None], name="letters.write"):
 class LetterWrites:
     """Any replica may write dead letters, so a shard does not wait for the successor of a dead steward."""
 
-    def __init__(self, host: Host) -> None:
-        self._host, self._routes = host, Routes(host.core)
-        self._reads = TaskReads(host.core, host.driver.compactor)
+    def __init__(self, host: Host, store: TaskStore) -> None:
+        self._host, self._store, self._routes = host, store, Routes(host.core)
 
     @handles
     async def _store_letters(self, call: StoreDeadLetters) -> None:
@@ -58,7 +56,7 @@ class LetterWrites:
     @handles
     async def _write_letters(self, call: WriteDeadLetters) -> None:
         job = call.job
-        reader, run = self._reads.reader(job.task), job.run
+        reader, run = self._store.open_task(job.task), job.run
         if reader.work.finished(run):
             raise refuse(409, "ended", f"the run {run} has ended")
         if lease_is_lost(reader, job, node=call.node, token=call.token):

@@ -6,11 +6,32 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple
 
+import msgspec
+from aiohttp import web
+
 from collect_node.plugin import Permanent
 from collect_node.schema.access import TenantPolicy
+from gossip.identity import NodeId
+from node.api.response import (
+    BYTES,
+    stream_answer,
+)
+from node.api.route import get
+from node.calls import (
+    Call,
+    handles,
+)
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import roots_for
 from node.problems import Refused, refuse
+from node.runtime.calls import NoAnswer, Rpc
+from node.services.tasks.read import ReadPlacement, TaskPlacement
+from node.services.tasks.replicas import (
+    CALL_TIMEOUT,
+    READ_TASK,
+    PathTask,
+    Replicas,
+)
 from plugins.files.stores.store import FolderStore, Store
 from plugins.files.writing.sink import MANIFEST, SUFFIXES, above, placed
 
@@ -19,6 +40,46 @@ MANIFESTS = 8
 """How many recently used manifests are cached. More cost memory; with fewer, they are reread for each piece."""
 
 Version = tuple[int, ...]
+
+
+class ExportPiece(msgspec.Struct):
+    """`next`: where the next piece begins; None at the end. `seen`: the hash of the parts up to this one."""
+
+    data: bytes
+    next: tuple[int, int] | None
+    seen: str = ""
+
+
+class ReadExportPiece(Call[ExportPiece], name="piece"):
+    """Any node -> a node that has the sink's folder: read the bytes from `at`, a part of the manifest and an offset.
+
+    `seen`: from the piece before, so that all pieces come from one result. `tenant`: the tenant of an isolated task.
+    """
+
+    path: str
+    plugin: str
+    at: tuple[int, int] = (0, 0)
+    seen: str = ""
+    tenant: str | None = None
+
+
+class TaskExports:
+    tag = "tasks"
+
+    def __init__(self, rpc: Rpc, replicas: Replicas) -> None:
+        self._rpc, self._replicas = rpc, replicas
+
+    @get("/v1/tasks/{id}/export", answer_media=(BYTES,), **READ_TASK)
+    async def read_export(self, request: web.Request, task: PathTask) -> web.StreamResponse:
+        """Download the published rows as one file, in the format of the sink."""
+        placement = await self._replicas.read_about(task, ReadPlacement, home_only=True)
+        return await stream_answer(request, stream_export(placement, self._fetch_piece), BYTES)
+
+    async def _fetch_piece(self, node: NodeId, call: ReadExportPiece) -> ExportPiece:
+        try:
+            return await self._rpc.call(node, call, timeout=CALL_TIMEOUT)
+        except NoAnswer as error:
+            raise refuse(503, "no-answer", str(error)) from None
 
 
 class Published(NamedTuple):
@@ -37,14 +98,10 @@ class Exporter:
         self._roots, self._policy_of = roots, policy_of
         self._known: dict[str, tuple[Version, Published]] = {}
 
-    async def piece(self, arguments: dict[str, Any]) -> Any:
-        """Returns `{data, next, seen}`: the bytes from `[part, offset]` of the manifest on. `next` is null at the end.
-
-        `seen`: the hash of the parts up to this one. The next request repeats it, so that all pieces come from one
-        result. `tenant`: the tenant of an isolated task.
-        """
-        path, file = placed(arguments["path"], arguments["plugin"])
-        roots, tenant = self._roots, arguments.get("tenant")
+    @handles
+    async def read_piece(self, call: ReadExportPiece) -> ExportPiece:
+        path, file = placed(call.path, call.plugin)
+        roots, tenant = self._roots, call.tenant
         if tenant:
             roots = roots_for(tenant, self._policy_of(tenant) or TenantPolicy(), roots)
         try:
@@ -55,30 +112,30 @@ class Exporter:
                     FolderStore(roots, above(path)),
                     Published([{"file": file}], ["", found.seen[-1]]),
                 )
-            return self._piece(store, found, arguments)
+            return self._piece(store, found, call)
         except FileNotFoundError:
             raise _replaced() from None
         except (OSError, Permanent) as error:
             detail = error.strerror if isinstance(error, OSError) else error
-            raise refuse(409, "unreadable", f"{arguments['path']}: cannot be read ({detail})") from None
+            raise refuse(409, "unreadable", f"{call.path}: cannot be read ({detail})") from None
 
-    def _piece(self, store: Store, found: Published, arguments: dict[str, Any]) -> dict[str, Any]:
+    def _piece(self, store: Store, found: Published, call: ReadExportPiece) -> ExportPiece:
         parts, seen = found
-        number, offset = arguments["at"]
-        if arguments.get("seen") and arguments["seen"] != seen[min(number + (offset > 0), len(parts))]:
+        number, offset = call.at
+        if call.seen and call.seen != seen[min(number + (offset > 0), len(parts))]:
             raise _replaced()
         if number >= len(parts):
-            return {"data": b"", "next": None}
-        if [number, offset] == [0, 0]:
-            _check(store, parts, arguments["path"])
-        if arguments["plugin"] == "csv" and not offset:
+            return ExportPiece(b"", None)
+        if call.at == (0, 0):
+            _check(store, parts, call.path)
+        if call.plugin == "csv" and not offset:
             offset = _behind_header(store, parts, number)
         with store.open(parts[number]["file"]) as file:
             file.seek(offset)
             data = file.read(PIECE)
-        following = [number, offset + len(data)] if len(data) == PIECE else [number + 1, 0]
+        following = (number, offset + len(data)) if len(data) == PIECE else (number + 1, 0)
         ended = following[0] >= len(parts)
-        return {"data": data, "next": None if ended else following, "seen": seen[number + 1]}
+        return ExportPiece(data, None if ended else following, seen[number + 1])
 
     def _published(self, store: Store, path: str) -> Published:
         """The manifest's content. It is cached while the file is unchanged, because every part needs a request."""
@@ -145,11 +202,11 @@ def _replaced() -> Refused:
     return refuse(409, "replaced", "another run replaced the result meanwhile; export it again")
 
 
-async def exported(
-    needs: dict[str, Any], ask: Callable[[str, dict[str, Any]], Awaitable[Any]]
+async def stream_export(
+    placement: TaskPlacement, fetch_piece: Callable[[NodeId, ReadExportPiece], Awaitable[ExportPiece]]
 ) -> AsyncIterator[bytes]:
-    """`ask(node, arguments)` gets a piece from a node that can reach the folder."""
-    sink = next((s for s in needs["task"]["spec"]["sink"] if s["plugin"] in SUFFIXES), None)
+    """Yield the bytes of the published file, from a node that can reach its folder."""
+    sink = next((s for s in placement.task.spec["sink"] if s["plugin"] in SUFFIXES), None)
     if sink is None or "://" in sink["path"]:
         where = "where the sink put it" if sink is None else f"at {sink['path']}"
         raise refuse(
@@ -162,17 +219,14 @@ async def exported(
             f"Parquet files cannot be joined byte by byte; read them at {sink['path']}, or let the sink write one "
             'file, with a path like "out/x.parquet"',
         )
-    node = next((node["id"] for node in needs["nodes"] if node["eligible"]), None)
+    node = next((node.id for node in placement.nodes if node.eligible), None)
     if node is None:
         raise refuse(503, "no-node", "no live node can reach the folder of this task")
-    at: list[int] | None = [0, 0]
-    seen = ""
-    place = {"path": sink["path"], "plugin": sink["plugin"]}
-    if needs["task"]["spec"].get("isolated"):
-        place["tenant"] = needs["task"]["tenant"]
-    while at is not None:
-        answer = await ask(node, {**place, "at": at, "seen": seen})
-        seen = answer.get("seen", "")
-        if answer["data"]:
-            yield bytes(answer["data"])
-        at = answer["next"]
+    tenant = placement.task.tenant if placement.task.spec.get("isolated") else None
+    piece = ExportPiece(b"", next=(0, 0))
+    while piece.next is not None:
+        piece = await fetch_piece(
+            node, ReadExportPiece(sink["path"], sink["plugin"], piece.next, piece.seen, tenant)
+        )
+        if piece.data:
+            yield piece.data

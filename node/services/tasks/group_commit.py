@@ -12,10 +12,11 @@ import uuid
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
+import msgspec
+
+from collect_node.schema.tasks import Task
 from node.spec.check import Checked
 
-SINCE = 2
-"""The first protocol in which replicas answer for each member, and say whether they have stored a task."""
 MOST = 64
 """Maximum members of a group. Their answers must fit into one message."""
 _MEMBER_KEY = re.compile(r"(group-[0-9a-f]{32})-([0-9]{1,2})")
@@ -31,10 +32,18 @@ class Terms(NamedTuple):
     force: bool
 
 
+class StoredTasks(msgspec.Struct):
+    """`created`: False if the tasks existed already. `level`: the number of disks that have them."""
+
+    created: bool
+    level: int
+    tasks: list[Task]
+
+
 class _Group(NamedTuple):
     key: str
     specs: list[bytes]
-    written: asyncio.Task[Any]
+    written: asyncio.Task[StoredTasks]
 
 
 def may_join(checked: Checked) -> bool:
@@ -49,13 +58,13 @@ def member_of(key: str) -> tuple[str, int] | None:
 
 
 class GroupCommit:
-    """`write(terms, key, specs)`: creates the batch, and answers as `Submits.submit` does."""
+    """`write(terms, key, specs)`: creates the batch, and returns all its tasks."""
 
-    def __init__(self, write: Callable[[Terms, str, list[bytes]], Coroutine[Any, Any, Any]]) -> None:
+    def __init__(self, write: Callable[[Terms, str, list[bytes]], Coroutine[Any, Any, StoredTasks]]) -> None:
         self._write = write
         self._open: dict[Terms, _Group] = {}
 
-    async def join(self, terms: Terms, spec: bytes) -> tuple[str, Any]:
+    async def join(self, terms: Terms, spec: bytes) -> tuple[str, StoredTasks]:
         """The key of this task and its part of the answer. A refusal of the batch is raised to all members."""
         group = self._open.get(terms)
         if group is None or len(group.specs) == MOST:
@@ -66,8 +75,8 @@ class GroupCommit:
         place = len(group.specs)
         group.specs.append(spec)
         answer = await asyncio.shield(group.written)
-        return f"{group.key}-{place}", {**answer, "tasks": [answer["tasks"][place]]}
+        return f"{group.key}-{place}", StoredTasks(answer.created, answer.level, [answer.tasks[place]])
 
-    async def _close(self, terms: Terms, key: str, specs: list[bytes]) -> Any:
+    async def _close(self, terms: Terms, key: str, specs: list[bytes]) -> StoredTasks:
         self._open.pop(terms, None)
         return await self._write(terms, key, specs)

@@ -14,20 +14,20 @@ rules of `plugins.net`. A submit does not wait for the measurement, so rule 4 de
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
 
 from yarl import URL
 
-from collect_node.schema.spec import MAX_SINKS
+from node.calls import Call, handles
 from node.core.machine import Core
 from node.problems import Refused
-from node.runtime.calls import Routes, Rpc, at_once
+from node.runtime.calls import Rpc
+from node.services.tasks.replicas import (
+    Replicas,
+)
 from node.spec.check import Checked
 from node.spec.rules import PAUSE_NEEDS
 from plugins.net import NetworkRules
-from sharding.ids import TaskId, batch_name
-from sharding.slots import slot_in, slot_of, task_digest
 
 Target = tuple[str, int]
 """Host and port."""
@@ -43,13 +43,20 @@ GAIN = 0.005
 """and at least this many seconds less."""
 
 
+class MeasureLatency(Call[float | None], name="nearness"):
+    """Any node -> one node of each region. Answer: the seconds of a TCP connect, or None if it fails."""
+
+    host: str
+    port: int
+
+
 class LatencyProbe:
     def __init__(self, rules: NetworkRules) -> None:
         self._rules = rules
 
-    async def operation(self, arguments: dict[str, Any]) -> float | None:
-        """For another node: the connect time to `host`, `port`, in seconds."""
-        return await self.seconds(str(arguments["host"]), int(arguments["port"]))
+    @handles
+    async def _measure_latency(self, call: MeasureLatency) -> float | None:
+        return await self.seconds(call.host, call.port)
 
     async def seconds(self, host: str, port: int) -> float | None:
         """The duration of one TCP connect; None if it fails, times out or is not allowed."""
@@ -107,34 +114,31 @@ class NearestRegions:
         for node in sorted(ownership.live()):
             if ownership.ready(node):
                 asked.setdefault(ownership.members[node].meta.region, node)
-        arguments = {"host": target[0], "port": target[1]}
-        answers = await self._rpc.call_all(asked.values(), "nearness", arguments)
+        answers = await self._rpc.call_all(asked.values(), MeasureLatency(*target))
         return nearest(own, {region: answers[node] for region, node in asked.items()})
 
 
-AskSlot = Callable[[int, str, dict[str, Any]], Awaitable[Any]]
-"""(slot, operation, arguments): asks a replica of the slot."""
-
-
 class HomeRegions:
-    def __init__(self, core: Core, routes: Routes, nearest: NearestRegions) -> None:
-        self.core, self.routes, self._nearest = core, routes, nearest
+    def __init__(self, core: Core, replicas: Replicas, nearest: NearestRegions) -> None:
+        self.core, self._replicas, self._nearest = core, replicas, nearest
 
-    async def home(self, specs: Sequence[Checked], ask: AskSlot, *, tied: bool = False) -> str:
+    async def home(self, specs: Sequence[Checked], *, tied: bool = False) -> str:
         """`tied`: the tasks need folders of this machine."""
         own = self.core.config.region
         if pin := pinned(specs):
             return pin
-        elsewhere = self.routes.elsewhere()
+        elsewhere = self._replicas.routes.elsewhere()
         if not elsewhere:
             return own
         name, tenant = specs[0].name, specs[0].tenant
         if name is not None:
             with contextlib.suppress(Refused):
                 if "." in name:
-                    for region in (await self.sinks(name.partition(".")[0], tenant, ask)).values():
+                    for region in (
+                        await self._replicas.find_sink_tasks(name.partition(".")[0], tenant)
+                    ).values():
                         return region
-                elif (task := await self.named(name, tenant, ask)) is not None:
+                elif (task := await self._replicas.find_named(name, tenant)) is not None:
                     return task.region
         target = None if tied else target_of(specs)
         found = own if target is None else self._nearest.region(target)
@@ -144,46 +148,6 @@ class HomeRegions:
         """Whether the region has the replicas that its tasks with `on_partition = "pause"` need."""
         pauses = any(checked.spec.on_partition == "pause" for checked in specs)
         return not pauses or self.core.voters_in(region) >= PAUSE_NEEDS
-
-    async def named(self, name: str, tenant: str, ask: AskSlot) -> TaskId | None:
-        """The task with this name. All regions are asked at once, because each is far away. This node's region takes
-        precedence. Raises Refused if no region has the task and at least one could not answer.
-        """
-        digest = task_digest(tenant, name)
-        slot = slot_of(digest, self.core.config.slots)
-        regions = (self.core.config.region, *self.routes.elsewhere())
-        tasks = [TaskId(slot_in(region, slot), batch_name(digest), 0) for region in regions]
-        unsaid: Refused | None = None
-        async with at_once(*(_has(ask, task) for task in tasks)) as answers:
-            for task, answer in zip(tasks, answers, strict=True):
-                try:
-                    if await answer:
-                        return task
-                except Refused as refused:
-                    unsaid = refused
-        if unsaid is not None:
-            raise unsaid
-        return None
-
-    async def sinks(self, name: str, tenant: str, ask: AskSlot) -> dict[str, str]:
-        """The tasks that were made for the `sinks` of this one: name -> region. They share its slot. Raises Refused."""
-        slot = slot_of(task_digest(tenant, name), self.core.config.slots)
-        slots = [slot_in(region, slot) for region in (self.core.config.region, *self.routes.elsewhere())]
-        wanted = {"tenant": tenant, "name": name, "limit": MAX_SINKS}
-        answers = await asyncio.gather(*(ask(one, "query", {**wanted, "slots": [one]}) for one in slots))
-        found = sorted((task["name"], task["region"]) for answer in answers for task in answer)
-        return {sink: region for sink, region in found if sink.startswith(f"{name}.")}
-
-
-async def _has(ask: AskSlot, task: TaskId) -> bool:
-    """Whether the task exists. Raises Refused if that is unknown."""
-    try:
-        await ask(task.slot, "task", {"id": str(task)})
-    except Refused as refused:
-        if refused.problem.status != 404:
-            raise
-        return False
-    return True
 
 
 def pinned(specs: Sequence[Checked]) -> str | None:

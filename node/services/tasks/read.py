@@ -1,316 +1,331 @@
-"""Reads tasks: one, a list, and why a task does not progress."""
+"""Reads one task: its state, runs, shards, errors and dead letters, and why it does not progress."""
 
-import asyncio
-import math
-from collections.abc import Iterable
-from fnmatch import fnmatchcase
-from typing import Any
+from collections.abc import AsyncIterator
+from typing import Annotated
 
 import msgspec
-from pyroaring import BitMap
+from aiohttp import web
+from msgspec import Meta
 
-from collect_node.schema.tasks import NO_NODE, ErrorEntry, Task, TaskExplanation
-from node.clock import wall_ms
-from node.core.machine import Core
-from node.core.task_view import FAILING, TaskReader
+from collect_node.schema.spec import TaskSpec
+from collect_node.schema.tasks import (
+    NO_NODE,
+    TERMINAL,
+    Coverage,
+    DeadLetterPage,
+    ErrorEntry,
+    LogEntry,
+    Run,
+    Shard,
+    Task,
+    TaskExplanation,
+)
+from gossip.identity import NodeId
+from node.api.request import (
+    MAX_LIMIT,
+    PageSize,
+)
+from node.api.response import (
+    ENCODER,
+    JSON,
+    NDJSON,
+    json_answer,
+    list_answer,
+    stream_answer,
+    task_answer,
+    wants_lines,
+)
+from node.api.route import get
+from node.api.signature import Param
+from node.calls import (
+    Call,
+    R,
+    handles,
+)
 from node.error_summary import causes, describe_dead_letters
 from node.problems import refuse
-from node.runtime.compaction import Compactor
-from node.services.tasks.order import ordered
+from node.service import Host
+from node.services.tasks.listing import PageCursor
+from node.services.tasks.replicas import (
+    READ_TASK,
+    CheckTenant,
+    PathTask,
+    ReadTask,
+    Replicas,
+    TaskRef,
+)
+from node.services.tasks.roots import TaskRoots
+from node.services.tasks.store import TaskStore
 from node.services.tasks.timeline import timeline
-from sharding.ids import TaskId, parse
-from sharding.slots import shown
-from state.entries import Batch
-from state.ledger import Ledger
-from state.storage.archive import Row
-
-MOST_SORTED = 2000
-"""Maximum tasks that one node reads for sorting: about a third of a second's work."""
-MOST_LOOKED = 5000
-"""Maximum tasks that one node examines to find them. Most may not match."""
-TURN = 200
-"""Tasks or batches in one turn of the loop, 8 ms at most."""
-
-
-class TaskReads:
-    """Answers questions about the tasks in the slots that this node holds. Arguments and answers are plain data."""
-
-    def __init__(self, core: Core, compactor: Compactor) -> None:
-        self.core, self.compactor = core, compactor
-
-    # ---- reading
-
-    def reader(self, id_text: str) -> TaskReader:
-        """Raises Refused 404 if the task is not here, or was deleted."""
-        found = self.known(id_text)
-        if found.desired.deleted:
-            raise refuse(404, "not-found", f"task {id_text} was deleted")
-        return found
-
-    def known(self, id_text: str) -> TaskReader:
-        """Like `reader`, but also finds a deleted task."""
-        task = parse(id_text)
-        if task is None:
-            raise refuse(404, "not-found", f"{id_text!r} is not a task id")
-        archived = self.compactor.read(task.slot, task.batch)
-        try:
-            return TaskReader(self.core, task, wall_ms(), archived)
-        except KeyError:
-            raise refuse(404, "not-found", f"there is no task {id_text}") from None
-
-    async def belongs(self, arguments: dict[str, Any]) -> None:
-        """Raises Refused 404 for a task of another tenant, with the same message as for a missing task."""
-        if self.known(arguments["id"]).entry.tenant != arguments["tenant"]:
-            raise refuse(404, "not-found", f"there is no task {arguments['id']}")
-
-    async def task(self, arguments: dict[str, Any]) -> Any:
-        return plain(self.reader(arguments["id"]).task())
-
-    async def runs(self, arguments: dict[str, Any]) -> Any:
-        reader = self.reader(arguments["id"])
-        return plain([reader.with_anomalies(run) for run in reader.runs()])
-
-    async def shards(self, arguments: dict[str, Any]) -> Any:
-        """Nodes of protocol 1 name no page, and expect a plain list."""
-        page, by_state = slice(*arguments.get("page", [None])), bool(arguments.get("by_state"))
-        task, run = arguments["id"], arguments.get("run")
-        reader = self.reader(task)
-        if run and not reader.has_run(run):
-            raise refuse(
-                404, "not-found", f"task {task} has no run {run!r}; `collect show {task} --runs` lists them"
-            )
-        found = plain(reader.shards(run, page, by_state=by_state))
-        return {"items": found} if "page" in arguments else found
-
-    async def coverage(self, arguments: dict[str, Any]) -> Any:
-        return plain(self.reader(arguments["id"]).coverage())
-
-    async def log(self, arguments: dict[str, Any]) -> Any:
-        return plain(timeline(self.reader(arguments["id"])))
-
-    async def errors(self, arguments: dict[str, Any]) -> Any:
-        return plain(self.reader(arguments["id"]).errors())
-
-    async def letters(self, arguments: dict[str, Any]) -> Any:
-        letters = self.reader(arguments["id"]).dead_letters()
-        after, limit = arguments.get("after") or "", int(arguments["limit"])
-        rest = [letter for letter in letters if f"{letter.run}|{letter.id}" > after]
-        page = rest[:limit]
-        following = f"{page[-1].run}|{page[-1].id}" if len(rest) > limit else None
-        return {"items": plain(page), "next": following}
-
-    async def needs(self, arguments: dict[str, Any]) -> Any:
-        """For `why`: the task, and for each node why it cannot run the task."""
-        reader = self.reader(arguments["id"])
-        refusals = self.core.steward.leasing.refusals(reader.work.needs)
-        facts = self.core.steward.leasing.facts
-        nodes = [
-            {"id": node, "name": facts[node].name, "eligible": not reasons, "reasons": reasons}
-            for node, reasons in refusals.items()
-        ]
-        running = [
-            {"shard": shard.id, "node": shard.node, "state": shard.state}
-            for shard in reader.shards(None, slice(10), by_state=True)
-            if shard.state in ("leased", "running")
-        ]
-        errors = plain(reader.errors())
-        return {"task": plain(reader.task()), "nodes": nodes, "errors": errors, "running": running}
-
-    # ---- lists
-
-    async def query(self, arguments: dict[str, Any]) -> Any:
-        """The matching tasks of these slots, ordered by (slot, batch, index), after `after`, at most `limit` + 1."""
-        return (await self._find(arguments, arguments["limit"] + 1, math.inf))[0]
-
-    async def sorted(self, arguments: dict[str, Any]) -> Any:
-        """The first `limit` + 1 matching tasks as `sort` orders them. `more`: there are too many to sort them all."""
-        tasks, more = await self._find(arguments, MOST_SORTED, MOST_LOOKED)
-        return {"tasks": ordered(tasks, arguments["sort"])[: arguments["limit"] + 1], "more": more}
-
-    async def _find(self, arguments: dict[str, Any], most: int, looks: float) -> tuple[list[Any], bool]:
-        """Up to `most` matching tasks among the first `looks` examined, and whether a limit stopped the search."""
-        found: list[Any] = []
-        for looked, task in enumerate(self._matching(arguments), 1):
-            if looked % TURN == 0:
-                await asyncio.sleep(0)  # yield to other work
-            if task is not None:
-                found.append(msgspec.to_builtins(task))
-            if len(found) == most or looked == looks:
-                return found, True
-        return found, False
-
-    def _matching(self, arguments: dict[str, Any]) -> Iterable[Task | None]:
-        """Yields None for each batch or non-matching task examined. Batches archived meanwhile are read from there."""
-        after = tuple(arguments["after"]) if arguments.get("after") else (-1, "", -1)
-        states = frozenset(arguments.get("state") or ())
-        tenant, name, last_run = (arguments.get(field) for field in ("tenant", "name", "last_run"))
-        for slot in sorted(arguments["slots"]):
-            if slot < after[0]:
-                continue
-            for batch, outline in self._batches(slot):
-                yield None
-                found, row = self.core.replicator.ledger(slot), outline
-                if row is None and batch not in found.batches:
-                    row = next(
-                        (one for one in self.compactor.batches.outlines(slot) if one.batch == batch), None
-                    )
-                    if row is None:
-                        continue
-                about = row or found.batches[batch]
-                if (tenant and about.tenant != tenant) or (name and not _is_called(about.name or "", name)):
-                    continue
-                if row is not None and states and not states.intersection(row.states):
-                    continue
-                if row is not None and (archived := self.compactor.read(slot, batch)) is not None:
-                    found = archived
-                if batch in found.batches:
-                    yield from self._in_batch(found, batch, states, after, last_run)
-
-    def _batches(self, slot: int) -> list[tuple[str, Row | None]]:
-        """The slot's batches by name; an archived batch comes with the outline of its row."""
-        archived = self.compactor.batches
-        rows = archived.outlines(slot) if slot in archived.archive.counts else []  # saves 4,096 queries
-        found: dict[str, Row | None] = {row.batch: row for row in rows}
-        ledger = self.core.replicator.ledgers.get(slot)
-        for batch, entry in ledger.batches.items() if ledger is not None else ():
-            if entry.parts or batch not in found:
-                found[batch] = None
-        return sorted(found.items())
-
-    def _in_batch(
-        self,
-        ledger: Ledger,
-        batch: str,
-        states: frozenset[str],
-        after: tuple[Any, ...],
-        last_run: str | None,
-    ) -> Iterable[Task | None]:
-        slot = ledger.slot
-        entry = ledger.batches[batch]
-        candidates = self._candidates(slot, batch, entry, states)
-        if last_run:
-            candidates &= BitMap(entry.tasks) | entry.done  # no other task has run
-        for index in candidates:
-            if (slot, batch, index) <= after:
-                continue
-            if batch not in ledger.batches and (archived := self.compactor.read(slot, batch)) is not None:
-                ledger = archived
-            if batch not in ledger.batches:
-                return
-            reader = TaskReader(self.core, TaskId(slot, batch, index), wall_ms(), ledger)
-            wanted = not reader.desired.deleted and (not states or _has_state(reader, states))
-            wanted = wanted and (not last_run or reader.last_run_state() == last_run)
-            yield reader.task() if wanted else None
-
-    def _candidates(self, slot: int, batch: str, entry: Batch, states: frozenset[str]) -> BitMap:
-        """The tasks that may be in one of the states. Tasks that have only a spec and an end are judged together,
-        without reading each.
-        """
-        if not states:
-            return BitMap(entry.present)
-        live = self.core.table.tasks
-        plain = entry.present - BitMap(entry.tasks)
-        left = plain - entry.done
-        found = entry.present & BitMap(entry.tasks)
-        if not states.isdisjoint(("pending", "scheduled")):
-            found |= left
-        elif live or "running" in states:
-            leased = BitMap().union(
-                *[BitMap(group.leased) for group in self.core.table.bulk.get((slot, batch), ())]
-            )
-            found |= left & (leased | BitMap(index for index in left if (slot, batch, index) in live))
-        for outcome in entry.outcomes:
-            if outcome.group.state in states:
-                found |= outcome.bits & plain
-        return found
-
-    async def resolve(self, arguments: dict[str, Any]) -> Any:
-        """Ids that begin with a prefix, in the given slots; at most three."""
-        prefix, tenant = arguments["prefix"], arguments.get("tenant")
-        found = []
-        for slot in arguments["slots"]:
-            stem = f"{shown(slot)}-"
-            if not (stem.startswith(prefix) or prefix.startswith(stem)):
-                continue
-            for batch, _ in self._batches(slot):
-                if (stem + batch).startswith(prefix) or prefix.startswith(stem + batch):
-                    ledger = self.compactor.read(slot, batch) or self.core.replicator.ledger(slot)
-                    if tenant and ledger.batches[batch].tenant != tenant:
-                        continue
-                    ids = (f"{stem}{batch}{index:03x}" for index in ledger.batches[batch].present)
-                    found += [i for i in ids if i.startswith(prefix)][:3]
-        return found[:3]
-
-
-def _has_state(reader: TaskReader, states: frozenset[str]) -> bool:
-    """Check the state filter. "failed" also selects scheduled tasks whose last run failed."""
-    return reader.state()[0] in states or ("failed" in states and reader.counted_state() == FAILING)
-
-
-def _is_called(name: str, pattern: str) -> bool:
-    """A pattern also finds the tasks NAME.SINK by NAME."""
-    return fnmatchcase(name, pattern) or fnmatchcase(name.partition(".")[0], pattern)
-
-
-def plain(value: Any) -> Any:
-    return msgspec.to_builtins(value)
-
 
 NO_STEWARD = "its slot has no steward now: its replicas are gone or not ready; it continues when one is back"
 
 
-def why(needs: dict[str, Any]) -> TaskExplanation:
-    task, nodes = needs["task"], needs["nodes"]
-    told = task["reason"] or ""
-    errors = msgspec.convert(needs["errors"], list[ErrorEntry])
-    untold = causes(error for error in errors if error.reason not in told)
-    reasons = [*_about_state(task), *untold[:3]]
-    names = {node["id"]: node["name"] for node in nodes}
-    for shard in needs["running"]:
-        node = names.get(shard["node"], shard["node"])
-        waits = f"waits for a free place on {node}, or begins there now"
-        reasons.append(
-            f"shard {shard['shard']} {waits if shard['state'] == 'leased' else f'is running on {node}'}"
+class TaskCall(Call[R]):
+    """Any node -> a replica: read something about the task with this id."""
+
+    id: str
+
+
+class ReadRuns(TaskCall[list[Run]], name="runs"):
+    pass
+
+
+class ReadCoverage(TaskCall[Coverage], name="coverage"):
+    pass
+
+
+class ReadTimeline(TaskCall[list[LogEntry]], name="task-log"):
+    pass
+
+
+class ReadErrors(TaskCall[list[ErrorEntry]], name="errors"):
+    pass
+
+
+class ReadDeadLetters(TaskCall[DeadLetterPage], name="letters"):
+    after: str | None
+    limit: int
+
+
+class ShardPage(msgspec.Struct):
+    items: list[Shard]
+
+
+class ReadShards(TaskCall[ShardPage], name="shards"):
+    """`page`: the index of the first shard, and the index after the last."""
+
+    run: str | None
+    page: tuple[int, int]
+    by_state: bool
+
+
+class NodeEligibility(msgspec.Struct):
+    """`reasons`: why the node cannot run the task."""
+
+    id: NodeId
+    name: str
+    eligible: bool
+    reasons: list[str]
+
+
+class ActiveShard(msgspec.Struct):
+    shard: str
+    node: str | None
+    state: str
+
+
+class TaskPlacement(msgspec.Struct):
+    """A task, the nodes that can or cannot run it, its errors, and some of its leased or running shards."""
+
+    task: Task
+    nodes: list[NodeEligibility]
+    errors: list[ErrorEntry]
+    running: list[ActiveShard]
+
+
+class ReadPlacement(TaskCall[TaskPlacement], name="needs"):
+    """Only the home region can answer it."""
+
+
+class TaskReads:
+    tag = "tasks"
+
+    def __init__(self, host: Host, replicas: Replicas, store: TaskStore, roots: TaskRoots) -> None:
+        self._host, self._replicas, self._store, self._roots = host, replicas, store, roots
+
+    @get("/v1/tasks/{id}", answers={200: Task}, **READ_TASK)
+    async def read_task(self, task: PathTask) -> web.Response:
+        """Read one task. Its revision is the ETag."""
+        return task_answer(await self.fetch_task(task))
+
+    async def fetch_task(self, ref: TaskRef) -> Task:
+        """Read a task from a replica, and add this node's warnings about it."""
+        task = await self._replicas.read_about(ref, ReadTask)
+        task.warnings += self._roots.warnings(msgspec.convert(task.spec, TaskSpec))
+        return task
+
+    @get("/v1/tasks/{id}/runs", answer_media=(JSON, NDJSON), **READ_TASK)
+    async def read_runs(self, task: PathTask) -> list[Run]:
+        """List the runs of a task, oldest first."""
+        return await self._replicas.read_about(task, ReadRuns)
+
+    @get("/v1/tasks/{id}/shards", answers={200: list[Shard]}, answer_media=(JSON, NDJSON), **READ_TASK)
+    async def read_shards(
+        self,
+        request: web.Request,
+        task: PathTask,
+        *,
+        run: Annotated[str | None, Param("The run; by default the last.")] = None,
+        offset: Annotated[int, Meta(ge=0, le=1 << 31), Param("Skip this many shards.")] = 0,
+        limit: PageSize = MAX_LIMIT,
+        by_state: Annotated[bool, Param("Running shards first, then failed and pending ones.")] = False,
+    ) -> web.Response:
+        """List the shards of a run, in the order of its plan. If the page is full, the header Link names the next."""
+        page = await self._replicas.read_about(
+            task, lambda task_id: ReadShards(task_id, run, (offset, offset + limit), by_state)
         )
+        answer = list_answer(request, page.items)
+        if len(page.items) == limit:
+            next_url = request.rel_url.update_query(run=page.items[0].run, offset=offset + limit)
+            answer.headers["Link"] = f'<{next_url}>; rel="next"'
+        return answer
+
+    @get("/v1/tasks/{id}/coverage", **READ_TASK)
+    async def read_coverage(self, task: PathTask) -> Coverage:
+        """List the ranges that are collected, missing, or collected twice."""
+        return await self._replicas.read_about(task, ReadCoverage)
+
+    @get("/v1/tasks/{id}/log", answer_media=(JSON, NDJSON), **READ_TASK)
+    async def read_log(self, task: PathTask) -> list[LogEntry]:
+        """List the last changes, runs and handovers of a task, the newest first."""
+        return await self._replicas.read_about(task, ReadTimeline)
+
+    @get("/v1/tasks/{id}/errors", answer_media=(JSON, NDJSON), **READ_TASK)
+    async def read_errors(self, task: PathTask) -> list[ErrorEntry]:
+        """List the failures of a task's shards, and its dead letters in groups."""
+        return await self._replicas.read_about(task, ReadErrors)
+
+    @get(
+        "/v1/tasks/{id}/dead-letters", answers={200: DeadLetterPage}, answer_media=(JSON, NDJSON), **READ_TASK
+    )
+    async def read_dead_letters(
+        self, request: web.Request, task: PathTask, limit: PageSize | None = None, cursor: PageCursor = None
+    ) -> web.StreamResponse:
+        """List one page of the records that were set aside. As NDJSON without a limit, list all from the cursor on."""
+        if wants_lines(request) and limit is None:
+            return await stream_answer(request, self._stream_letters(task, cursor), NDJSON)
+        page = await self._fetch_letters(task, cursor, limit or MAX_LIMIT)
+        return list_answer(request, page.items) if wants_lines(request) else json_answer(page)
+
+    async def _fetch_letters(self, task: TaskRef, cursor: str | None, limit: int) -> DeadLetterPage:
+        return await self._replicas.read_about(task, lambda task_id: ReadDeadLetters(task_id, cursor, limit))
+
+    async def _stream_letters(self, task: TaskRef, cursor: str | None) -> AsyncIterator[bytes]:
+        while True:
+            page = await self._fetch_letters(task, cursor, MAX_LIMIT)
+            yield ENCODER.encode_lines(page.items)
+            if (cursor := page.next) is None:
+                return
+
+    @get("/v1/tasks/{id}/why", **READ_TASK)
+    async def read_why(self, task: PathTask) -> TaskExplanation:
+        """Explain why a task does, or does not, progress."""
+        placement = await self._replicas.read_about(task, ReadPlacement, home_only=True)
+        explanation = explain_task(placement)
+        if explanation.state not in TERMINAL:
+            explanation.reasons[:0] = self._host.quotas.delays(placement.task.tenant)
+        return explanation
+
+    # ---- on a replica of the slot
+
+    @handles
+    async def _check_tenant(self, call: CheckTenant) -> None:
+        """Refuse a task of another tenant with the same message as a missing task."""
+        if self._store.open_even_if_deleted(call.id).entry.tenant != call.tenant:
+            raise refuse(404, "not-found", f"there is no task {call.id}")
+
+    @handles
+    async def _answer_task(self, call: ReadTask) -> Task:
+        return self._store.open_task(call.id).task()
+
+    @handles
+    async def _answer_runs(self, call: ReadRuns) -> list[Run]:
+        reader = self._store.open_task(call.id)
+        return [reader.with_anomalies(run) for run in reader.runs()]
+
+    @handles
+    async def _answer_shards(self, call: ReadShards) -> ShardPage:
+        reader = self._store.open_task(call.id)
+        if call.run and not reader.has_run(call.run):
+            detail = f"task {call.id} has no run {call.run!r}; `collect show {call.id} --runs` lists them"
+            raise refuse(404, "not-found", detail)
+        return ShardPage(reader.shards(call.run, slice(*call.page), by_state=call.by_state))
+
+    @handles
+    async def _answer_coverage(self, call: ReadCoverage) -> Coverage:
+        return self._store.open_task(call.id).coverage()
+
+    @handles
+    async def _answer_timeline(self, call: ReadTimeline) -> list[LogEntry]:
+        return timeline(self._store.open_task(call.id))
+
+    @handles
+    async def _answer_errors(self, call: ReadErrors) -> list[ErrorEntry]:
+        return self._store.open_task(call.id).errors()
+
+    @handles
+    async def _answer_dead_letters(self, call: ReadDeadLetters) -> DeadLetterPage:
+        letters = self._store.open_task(call.id).dead_letters()
+        remaining = [letter for letter in letters if f"{letter.run}|{letter.id}" > (call.after or "")]
+        page = remaining[: call.limit]
+        return DeadLetterPage(
+            items=page, next=f"{page[-1].run}|{page[-1].id}" if len(remaining) > call.limit else None
+        )
+
+    @handles
+    async def _answer_placement(self, call: ReadPlacement) -> TaskPlacement:
+        reader, leasing = self._store.open_task(call.id), self._host.core.steward.leasing
+        nodes = [
+            NodeEligibility(node, leasing.facts[node].name, not reasons, reasons)
+            for node, reasons in leasing.refusals(reader.work.needs).items()
+        ]
+        running = [
+            ActiveShard(shard.id, shard.node, shard.state)
+            for shard in reader.shards(None, slice(10), by_state=True)
+            if shard.state in ("leased", "running")
+        ]
+        return TaskPlacement(reader.task(), nodes, reader.errors(), running)
+
+
+def explain_task(placement: TaskPlacement) -> TaskExplanation:
+    """List the reasons why a task does or does not progress, the most important first."""
+    task, errors = placement.task, placement.errors
+    other_causes = causes(error for error in errors if error.reason not in (task.reason or ""))
+    reasons = [*_explain_state(task), *other_causes[:3]]
+    names: dict[str | None, str] = {node.id: node.name for node in placement.nodes}
+    for shard in placement.running:
+        node = names.get(shard.node, shard.node)
+        if shard.state == "leased":
+            reasons.append(f"shard {shard.shard} waits for a free place on {node}, or begins there now")
+        else:
+            reasons.append(f"shard {shard.shard} is running on {node}")
     if not reasons:
         reasons.append("it waits for a free place on a node")
-    reasons += [*_about_letters(task), *task.get("warnings", [])]
+    if task.dead_letters:
+        reasons.append(f"it has {describe_dead_letters(task.dead_letters, _format_ref(task))}")
     return TaskExplanation(
-        task=task["id"], state=task["state"], reasons=reasons, nodes=nodes, errors=causes(errors)
-    )
+        task=task.id, state=task.state, reasons=reasons + task.warnings, nodes=msgspec.to_builtins(placement.nodes),
+        errors=causes(errors),
+    )  # fmt: skip
 
 
-def _about_state(task: dict[str, Any]) -> list[str]:
-    state, reason = task["state"], task["reason"]
+def _explain_state(task: Task) -> list[str]:
+    state, reason = task.state, task.reason
     if state == "scheduled":
-        held = [NO_STEWARD] if task["steward"] is None else []
-        next_run = f"it runs next at {task['next_run_at']}"
+        held = [NO_STEWARD] if task.steward is None else []
+        next_run = f"it runs next at {task.next_run_at}"
         if reason and reason.startswith(NO_NODE):
-            return [reason, f"its next run is due at {task['next_run_at']}"]
-        return [*held, next_run, *([reason] if reason else []), *_remedy(task)]
+            return [reason, f"its next run is due at {task.next_run_at}"]
+        return [*held, next_run, *([reason] if reason else []), *_suggest_retry(task)]
     if state == "paused":
-        return [f"it is {reason or 'paused'}; `collect resume {task['id']}` continues it"]
+        return [f"it is {reason or 'paused'}; `collect resume {task.id}` continues it"]
     if state in ("succeeded", "partial", "failed", "cancelled"):
-        return [f"it has ended: {state}" + (f" ({reason})" if reason else ""), *_remedy(task)]
-    if task["steward"] is None:
+        return [f"it has ended: {state}" + (f" ({reason})" if reason else ""), *_suggest_retry(task)]
+    if task.steward is None:
         return [NO_STEWARD]
     return [reason] if reason else []
 
 
-def _remedy(task: dict[str, Any]) -> list[str]:
-    """How to get the task going again after its last run did not succeed."""
+def _suggest_retry(task: Task) -> list[str]:
+    """Say how to get the task going again after its last run did not succeed."""
     ref = _format_ref(task)
-    state = (task.get("run") or {}).get("state", task["state"])
+    state = task.run.state if task.run else task.state
     if state == "failed":
         return [f"`collect retry {ref}` continues where it stopped, when you have removed the cause"]
-    return [f"`collect retry {ref}` runs it again"] if task["state"] == "cancelled" else []
+    return [f"`collect retry {ref}` runs it again"] if task.state == "cancelled" else []
 
 
-def _about_letters(task: dict[str, Any]) -> list[str]:
-    count = task.get("dead_letters")
-    return [f"it has {describe_dead_letters(count, _format_ref(task))}"] if count else []
-
-
-def _format_ref(task: dict[str, Any]) -> str:
+def _format_ref(task: Task) -> str:
     """Return what to call the task in a command."""
-    return str((task.get("tenant") == "default" and task.get("name")) or task["id"])
+    return (task.tenant == "default" and task.name) or task.id

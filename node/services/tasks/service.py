@@ -1,19 +1,32 @@
-"""Tasks: create, list, read, change and export them."""
+"""Joins the parts of the service, applies its settings, and reports its metrics."""
 
-from collections.abc import Iterable, Sequence
-from typing import Any
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 
 from collect_node.schema.spec import Retry
-from node.calls import find_handlers
+from collect_node.schema.tasks import TASK_STATES, TERMINAL
+from node.calls import (
+    find_handlers,
+)
 from node.config.setting import Setting
-from node.problems import Refused, problem
+from node.core.scheduling.results import RunCounters
+from node.problems import refuse
 from node.service import Host, Metric, Service
-from node.services.tasks import bulk_routes, routes, transfer, trial
+from node.services.tasks.bulk_routes import BulkSubmits
+from node.services.tasks.control import TaskChanger, TaskControls
 from node.services.tasks.dead_letters import LetterWrites
-from node.services.tasks.failures import FailureReport
-from node.services.tasks.metrics import metrics_of
-from node.services.tasks.plan import SubmitPlans
-from node.services.tasks.router import TaskRouter
+from node.services.tasks.export import Exporter, TaskExports
+from node.services.tasks.home_region import HomeRegions, LatencyProbe, NearestRegions
+from node.services.tasks.listing import SlotSearch, TaskLists
+from node.services.tasks.preview import SubmitPlans, Trials
+from node.services.tasks.read import TaskReads
+from node.services.tasks.replicas import (
+    Replicas,
+)
+from node.services.tasks.roots import TaskRoots
+from node.services.tasks.store import TaskStore
+from node.services.tasks.submit import TaskCreator, TaskSubmits
+from node.services.tasks.transfer import Histories
 
 RETRY = Setting(
     "tasks.retry", Retry, Retry(), "The table `[retry]` of all tasks that change none of its defaults."
@@ -21,39 +34,47 @@ RETRY = Setting(
 REFUSE = Setting(
     "tasks.refuse", str, "", "Refuse submits, and give this text as the reason. Existing tasks continue."
 )
+RECORDS = {
+    "read": "Records read from sources.",
+    "written": "Records written to sinks.",
+    "skipped": "Records that a transform dropped.",
+    "dropped": "Records that a source left out, and values that a schema left out.",
+    "dead": "Records that were rejected and kept as dead letters.",
+}
 
 
 class Tasks(Service):
-    routes = (*routes.ROUTES, *bulk_routes.ROUTES, *transfer.ROUTES, *trial.ROUTES)
     settings = (RETRY, REFUSE)
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
-        self._router = TaskRouter(host)
-        history = transfer.Histories(host, self._router)
-        trials = trial.Trials(host, self._router)
-        self.parts = (
-            self._router,
-            history,
-            trials,
-            SubmitPlans(host, self._router),
-            FailureReport(self._router),
+        replicas, store = Replicas(host.core, host.rpc, host.health), TaskStore(host)
+        roots = TaskRoots(host.core, host.registry, host.health)
+        self._nearest = NearestRegions(host.core, host.rpc)
+        self.submits = TaskSubmits(host, replicas, HomeRegions(host.core, replicas, self._nearest), roots)
+        self.reads, self.lists = TaskReads(host, replicas, store, roots), TaskLists(host, replicas)
+        self.route_owners = (
+            self.submits,
+            self.reads,
+            self.lists,
+            BulkSubmits(self.submits),
+            SubmitPlans(host, replicas, self.submits),
+            Trials(host, self.submits),
+            TaskControls(replicas, self.submits, self.lists),
+            TaskExports(host.rpc, replicas),
+            Histories(host, replicas, self.submits),
         )
-        self.calls = {
-            **self._router.operations(),
-            **history.operations,
-            **find_handlers(LetterWrites(host)),
-            "create": self._create,
-            "try": trials.run,
-        }
+        self.calls = find_handlers(
+            *self.route_owners,
+            TaskCreator(store),
+            TaskChanger(store, host.registry),
+            SlotSearch(host.core, host.driver.compactor),
+            Exporter(host.roots, host.quotas.policy_of),
+            LetterWrites(host, store),
+            LatencyProbe(host.rules),
+        )
         self.checks = (self._check_open,)
         host.settings.listen(RETRY.key, self._apply_retry)
-
-    async def _create(self, arguments: dict[str, Any]) -> list[str]:
-        """Submit a task file for another service. Returns the ids when the tasks are durable."""
-        with routes.refused_if_invalid():
-            specs = await self._router.checker().check_file_in_turns(arguments["task"])
-        return (await self._router.submit(specs, key=arguments["key"], durability=None)).ids
 
     def _apply_retry(self) -> None:
         self.host.core.table.default_retry = self.host.settings.get(RETRY)
@@ -61,12 +82,36 @@ class Tasks(Service):
     async def _check_open(self, _tenant: str, _specs: Sequence[bytes]) -> None:
         if reason := self.host.settings.get(REFUSE):
             remedy = f"an admin ends that with `collect config unset {REFUSE.key}`"
-            raise Refused(
-                problem(409, "closed", f"the mesh takes no new tasks: {reason}; {remedy}"), retry_after=10
-            )
+            raise refuse(409, "closed", f"the mesh takes no new tasks: {reason}; {remedy}", retry_after=10)
 
     async def run(self) -> None:
-        await self._router.nearest.run()
+        await self._nearest.run()
 
     async def metrics(self) -> Iterable[Metric]:
+        """Report the tasks that this node schedules, so the sum over all nodes is the total for the mesh."""
         return metrics_of(await self.host.counts.read_for_users(), self.host.core.steward.results.counters)
+
+
+def metrics_of(tasks: Counter[tuple[str, str]], counters: RunCounters) -> Iterator[Metric]:
+    """`tasks`: (tenant, state) -> count. Zeros are reported too: an alert would miss a series that starts at 1."""
+    for tenant in _tenants(tasks, counters):
+        labels = {"tenant": tenant}
+        for state in TASK_STATES:
+            count = tasks[tenant, state]
+            yield Metric("collect_tasks", "gauge", "Tasks by state.", count, {**labels, "state": state})
+        for state in sorted(TERMINAL):
+            count, about = counters.runs[tenant, state], "Runs that have ended, by final state."
+            yield Metric("collect_runs_total", "counter", about, count, {**labels, "state": state})
+        for kind, about in RECORDS.items():
+            count = counters.records[kind][tenant]
+            yield Metric(f"collect_records_{kind}_total", "counter", about, count, labels)
+        size = counters.read_bytes[tenant]
+        yield Metric("collect_read_bytes_total", "counter", "Bytes read from sources.", size, labels)
+
+
+def _tenants(tasks: Counter[tuple[str, str]], counters: RunCounters) -> list[str]:
+    """The tenants, those with the most tasks first."""
+    sizes = Counter(dict.fromkeys(["default", *counters.tenants()], 0))
+    for (tenant, _), count in tasks.items():
+        sizes[tenant] += count
+    return [tenant for tenant, _ in sizes.most_common()]

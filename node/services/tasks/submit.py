@@ -1,105 +1,374 @@
-"""Creates tasks in the slots that this node holds."""
+"""Creates tasks. `TaskSubmits` checks and places them on any node, and `TaskCreator` writes them on a replica."""
 
-from typing import Any
+import contextlib
+import uuid
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Any, Literal
 
 import msgspec
+from aiohttp import web
 
-from collect_node.schema.spec import TaskSpec
-from collect_node.schema.tasks import TERMINAL, ProblemItem
+from collect_node.schema.spec import TaskFile, TaskSpec
+from collect_node.schema.tasks import (
+    TERMINAL,
+    ProblemItem,
+    Task,
+)
+from node.api.context import Caller
+from node.api.request import (
+    GivenKey,
+    decode_task,
+    read_body,
+)
+from node.api.response import (
+    JSON,
+    TOML,
+    json_answer,
+    task_answer,
+)
+from node.api.route import post
+from node.api.signature import Param
+from node.calls import (
+    Call,
+    SubmitTaskFile,
+    handles,
+)
 from node.clock import wall_ms
 from node.core import user_facts
 from node.core.task_view import TaskReader
 from node.core.user_facts import FactOf, Origin, Submission
-from node.problems import Refused, refuse
-from node.services.tasks.group_commit import SINCE
-from node.services.tasks.read import TaskReads, plain
-from node.services.tasks.write import TaskWrites, require_disks, run_name
-from node.spec.effective import decode_spec
-from node.spec.problems import differences, shown
+from node.problems import Refused, invalid, refuse
+from node.runtime.quotas import over_quota
+from node.service import Host
+from node.services.tasks.group_commit import GroupCommit, StoredTasks, Terms, may_join, member_of
+from node.services.tasks.home_region import HomeRegions
+from node.services.tasks.replicas import (
+    ReadTask,
+    Replicas,
+)
+from node.services.tasks.roots import TaskRoots
+from node.services.tasks.store import TaskStore, name_run, require_disks
+from node.spec.check import Checked, Precedent, SpecChecker
+from node.spec.effective import decode_spec, remember
+from node.spec.problems import InvalidSpec, differences, shown
 from sharding.ids import TaskId, batch_name
 from sharding.slots import task_digest
+from state.commands import (
+    Command,
+    ReplaceSpec,
+    StartRun,
+    Undelete,
+)
 from state.entries import Batch
-from state.ledger import Ledger
+
+Durability = Annotated[
+    Literal[1, 2] | None,
+    Param("How many disks must hold the task before the answer (1 or 2). If too few do, the answer is 503."),
+]
+Force = Annotated[
+    bool, Param("Collect everything again: a covered range, or an incremental task from its start.")
+]
+TASK_FILE: dict[str, Any] = {"role": "operator", "scope": "tenant", "body": TaskFile, "media": (JSON, TOML)}
+"""The options of a route that takes a task file."""
 
 
-class Submits:
-    """Arguments and answers are plain data: other nodes call this."""
+class CreateTasks(Call[StoredTasks], name="submit", kw_only=True):
+    """Any node -> a replica: create all these groups of tasks in one slot, or none. A repeat changes nothing.
 
-    def __init__(self, reads: TaskReads, writes: TaskWrites) -> None:
-        self.core, self.reads, self.writes = writes.core, reads, writes
+    The answer has the task of each group that is a single task. With `each`, it has all tasks of larger groups too.
+    """
 
-    async def submit(self, arguments: dict[str, Any]) -> Any:
-        """Create all groups of tasks in one slot, or none. Repeating the request changes nothing.
+    submissions: list[Submission]
+    tenant: str
+    key: str
+    origin: str
+    roots: dict[str, str]
+    durability: int | None
+    force: bool
+    each: bool = False
 
-        Returns `{created, level, tasks}`: the number of disks, and the task of each group that is a single task.
-        With `each`, it returns all tasks of larger groups too.
+
+class FindGroupMember(Call[StoredTasks], name="submitted"):
+    """Any node -> a replica: answer a resent submit whose task was stored in a group. Refused with 404 if unknown."""
+
+    id: str
+    spec: bytes
+    durability: int | None
+
+
+class ConfirmStored(Call[bool], name="stored"):
+    """Replica -> replica: answer True once your disk has these tasks. Refused if one is unknown."""
+
+    slot: int
+    ids: list[str]
+
+
+class Submitted(msgspec.Struct, kw_only=True):
+    """`ids`: in the order of the specs. `created`: False if the tasks existed already. `tasks`: those of a single spec,
+    or of `sinks`. `key`: the key for resending the request.
+    """
+
+    key: str
+    ids: list[str]
+    created: bool
+    durability: int
+    tasks: list[Task] = []
+
+
+@contextlib.contextmanager
+def refused_if_invalid() -> Iterator[None]:
+    """Turn an InvalidSpec into a refusal that names all errors of the task."""
+    try:
+        yield
+    except InvalidSpec as error:
+        raise invalid(error.items) from None
+
+
+class TaskSubmits:
+    tag = "tasks"
+
+    def __init__(self, host: Host, replicas: Replicas, home_regions: HomeRegions, roots: TaskRoots) -> None:
+        self._host, self._replicas, self._home_regions, self.roots = host, replicas, home_regions, roots
+        self._groups = GroupCommit(self._write_group)
+        self._precedent: Precedent | None = None
+        """Kept from an earlier submit, because clients tend to send similar tasks in a row."""
+
+    @post(
+        "/v1/tasks",
+        answers={201: Task | list[Task], 200: Task | list[Task]},
+        problems=(409, 422, 429, 503, 507),
+        **TASK_FILE,
+    )
+    async def create_task(
+        self,
+        request: web.Request,
+        caller: Caller,
+        *,
+        key: GivenKey = None,
+        durability: Durability = None,
+        force: Force = False,
+    ) -> web.Response:
+        """Create a task. Resubmitting a named task gives 200 and a new run, unless it is incremental and active.
+
+        201 with the task; 200 if it already exists under the same key or name. With `sinks`, the answer is a list with
+        one task per sink. Either all of them are created, or none.
         """
-        self.writes.check_intake()
-        submissions = msgspec.convert(arguments["submissions"], list[Submission], builtin_types=(bytes,))
-        slot, facts, new, created = submissions[0].slot, list[FactOf](), list[Submission](), False
-        for submission in submissions:
-            self.writes.driver.compactor.unarchive(slot, submission.batch)
-            ledger = self.core.replicator.ledger(slot)
+        specs, has_sinks = await self._check_body(request, await read_body(request), caller.tenant)
+        submitted = await self.submit(specs, key=key, durability=durability, force=force)
+        status = 201 if submitted.created else 200
+        headers = {"Idempotency-Key": submitted.key, "X-Collect-Durability": str(submitted.durability)}
+        if has_sinks:
+            return json_answer(submitted.tasks, status=status, headers=headers)
+        (task,) = submitted.tasks
+        return task_answer(task, status=status, headers={**headers, "Location": f"/v1/tasks/{task.id}"})
+
+    @handles
+    async def _submit_task_file(self, call: SubmitTaskFile) -> list[str]:
+        specs = await self.check_task_file(call.task)
+        return (await self.submit(specs, key=call.key, durability=None)).ids
+
+    def build_checker(self, own_tenant: str | None = None) -> SpecChecker:
+        """Build a checker for what this node and the mesh have now. `own_tenant`: that of the sender's token."""
+        host = self._host
+        return SpecChecker(
+            host.registry, host.health.spec_context, tenants=host.quotas.tenants, own=own_tenant
+        )
+
+    async def check_task_file(self, task_file: Any, own_tenant: str | None = None) -> list[Checked]:
+        """Check a decoded task file, and return its tasks. Raises Refused 422."""
+        with refused_if_invalid():
+            return await self.build_checker(own_tenant).check_file_in_turns(task_file)
+
+    async def _check_body(
+        self, request: web.Request, body: bytes, own_tenant: str | None
+    ) -> tuple[list[Checked], bool]:
+        """Return the tasks of a submit, and whether it has `sinks`."""
+        checker, is_json = self.build_checker(own_tenant), request.content_type != TOML
+        if is_json and self._precedent and (checked := checker.check_like(self._precedent, body)):
+            return [checked], False
+        task_file = decode_task(request, body)
+        with refused_if_invalid():
+            specs = await checker.check_file_in_turns(task_file)
+        if is_json:
+            self._precedent = checker.lasting_precedent(body, specs[0]) or self._precedent
+        return specs, "sinks" in task_file
+
+    async def admit_tasks(self, specs: Sequence[Checked]) -> list[bytes]:
+        """Return the canonical specs of one tenant. Raises Refused if a quota or a service does not admit them."""
+        if (exhausted := self._host.quotas.exhausted(specs[0].tenant)) is not None:
+            raise over_quota(exhausted)
+        return await self.run_service_checks(specs)
+
+    async def run_service_checks(self, specs: Sequence[Checked]) -> list[bytes]:
+        """Do as `admit_tasks`, but let a tenant at its quota pass: it may still change its tasks."""
+        canonical = [checked.data for checked in specs]
+        for service in self._host.services:
+            for check in service.checks:
+                await check(specs[0].tenant, canonical)
+        return canonical
+
+    async def submit(
+        self, specs: Sequence[Checked], *, key: str | None, durability: int | None, force: bool = False
+    ) -> Submitted:
+        """Create tasks of one tenant, all in one slot: one with a name, one for each of its `sinks`, or up to
+        GROUP_LINES without a name. `key`: None if the client has sent none.
+        """
+        tenant, canonical = specs[0].tenant, await self.admit_tasks(specs)
+        if len(specs) == 1:
+            remember(canonical[0], specs[0].spec)
+        roots = self.roots.used_by(specs)
+        region = await self._home_regions.home(specs, tied=self.roots.tied(roots))
+        if durability is None and self._host.config.state.durability == 1:
+            durability = 1  # the setting 2 stays None, because it accepts one disk if no second one answers
+        terms = Terms(tenant, region, tuple(roots.items()), durability, force)
+        if key is None and len(specs) == 1 and may_join(specs[0]):
+            self._host.quotas.reserve(tenant, 1)
+            key, answer = await self._groups.join(terms, canonical[0])
+            return self._build_result(key, answer, specs)
+        key = key or uuid.uuid4().hex
+        if specs[0].name is not None:
+            groups = [
+                group for spec in specs for group in self._place_groups(terms, key, [spec.data], spec.name)
+            ]
+        elif (member := member_of(key)) and (known := await self._find_member(terms, *member, canonical[0])):
+            return self._build_result(key, known, specs)
+        else:
+            groups = self._place_groups(terms, key, canonical)
+        answer = await self._write_groups(
+            terms, key, groups, reserved=await self._reserve_quota(tenant, groups)
+        )
+        return self._build_result(key, answer, specs, [task for group in groups for task in group.ids])
+
+    def _place_groups(
+        self, terms: Terms, key: str, specs: list[bytes], name: str | None = None
+    ) -> list[Submission]:
+        slots = self._host.core.config.slots
+        return user_facts.group(
+            specs, tenant=terms.tenant, key=key, region=terms.region, name=name, slots=slots
+        )
+
+    async def _write_groups(
+        self, terms: Terms, key: str, groups: list[Submission], *, reserved: int, each: bool = False
+    ) -> StoredTasks:
+        """Have a replica create the tasks. The quotas get `reserved` tasks back if none was created."""
+        call = CreateTasks(
+            submissions=groups, tenant=terms.tenant, key=key, origin=self._host.core.me, roots=dict(terms.roots),
+            durability=terms.durability, force=terms.force, each=each,
+        )  # fmt: skip
+        try:
+            answer = await self._replicas.write(groups[0].slot, call)
+        except Refused as refused:
+            self._host.quotas.release(terms.tenant, 0 if refused.problem.state_changed else reserved)
+            raise
+        if not answer.created:
+            self._host.quotas.release(terms.tenant, reserved)
+        return answer
+
+    async def _write_group(self, terms: Terms, key: str, specs: list[bytes]) -> StoredTasks:
+        groups = self._place_groups(terms, key, specs)
+        return await self._write_groups(terms, key, groups, reserved=len(specs), each=True)
+
+    async def _find_member(self, terms: Terms, key: str, index: int, spec: bytes) -> StoredTasks | None:
+        """Find a resent member of the group with this key. Return None if no replica knows it."""
+        (group,) = self._place_groups(terms, key, [spec])
+        task = TaskId(group.slot, group.batch, index)
+        try:
+            return await self._replicas.read(task.slot, FindGroupMember(str(task), spec, terms.durability))
+        except Refused as refused:
+            if refused.problem.status != 404:
+                raise
+        return None
+
+    def _build_result(
+        self, key: str, answer: StoredTasks, specs: Sequence[Checked], ids: list[str] | None = None
+    ) -> Submitted:
+        tasks = answer.tasks
+        for task, checked in zip(tasks, specs, strict=False):
+            task.warnings += [*self.roots.warnings(checked.spec), *checked.hints]
+        return Submitted(
+            key=key, ids=ids or [tasks[0].id], created=answer.created, durability=answer.level, tasks=tasks
+        )
+
+    async def _reserve_quota(self, tenant: str, groups: Sequence[Submission]) -> int:
+        """Count the tasks against the quotas, and return their number. A resent request is not counted again."""
+        count = sum(len(group.ids) for group in groups)
+        try:
+            self._host.quotas.reserve(tenant, count)
+        except Refused:
+            with contextlib.suppress(Refused):
+                for group in groups:
+                    await self._replicas.read(group.slot, ReadTask(group.ids[0]))
+                return 0
+            raise
+        return count
+
+
+class TaskCreator:
+    """Answers the calls of `TaskSubmits` for the slots that this node holds."""
+
+    def __init__(self, store: TaskStore) -> None:
+        self._core, self._store = store.core, store
+
+    @handles
+    async def create_tasks(self, call: CreateTasks) -> StoredTasks:
+        self._store.health.check_intake()
+        slot, facts, new, revived = call.submissions[0].slot, list[FactOf](), list[Submission](), False
+        for submission in call.submissions:
+            self._store.driver.compactor.unarchive(slot, submission.batch)
+            ledger = self._core.replicator.ledger(slot)
             entry = ledger.batches.get(submission.batch)
             if entry is not None and entry.parts:
-                back, wishes = self._again(ledger, entry, submission, arguments)
-                created, facts = created or back, facts + wishes
+                commands = self._resubmit(entry, submission, call)
+                revived = revived or Undelete() in commands
+                facts += self._store.build_facts(TaskId(slot, submission.batch, 0), commands, call.key)
             else:
                 new.append(submission)
-                facts += self._facts_of(submission, arguments)
-        level = await self._write(submissions, facts, arguments["durability"])
+                self._check_name(submission, call.tenant)
+                origin = Origin(
+                    node=call.origin,
+                    writer=self._core.writer,
+                    roots=call.roots,
+                    slots=self._core.config.slots,
+                )
+                facts += user_facts.submit_facts(
+                    submission, origin, tenant=call.tenant, key=call.key, now_ms=wall_ms()
+                )
+        if facts:
+            level = await self._store.write_facts(slot, facts, durability=call.durability)
+        else:
+            level = await self._count_disks(
+                slot, [group.ids[-1] for group in call.submissions], call.durability
+            )
         for submission in new:
             entry = ledger.batches.get(submission.batch)
             if entry is not None and entry.content != submission.content:
-                raise _outrun(submission)
-        told = [one for one in submissions if len(one.ids) == 1 or arguments.get("each")]
-        tasks = [plain(self.reads.known(task).task()) for one in told for task in one.ids]
-        return {"created": created or bool(new), "level": level, "tasks": tasks}
+                raise _refuse_conflict(submission)
+        ids = [task for group in call.submissions if len(group.ids) == 1 or call.each for task in group.ids]
+        tasks = [self._store.open_even_if_deleted(task).task() for task in ids]
+        return StoredTasks(revived or bool(new), level, tasks)
 
-    async def submitted(self, arguments: dict[str, Any]) -> Any:
-        """The answer of `submit` for one task of a resent batch. Raises Refused 404 if the task is unknown."""
-        reader = self.reads.known(arguments["id"])
-        if reader.raw != arguments["spec"]:
+    @handles
+    async def _find_group_member(self, call: FindGroupMember) -> StoredTasks:
+        reader = self._store.open_even_if_deleted(call.id)
+        if reader.raw != call.spec:
             raise _key_reused()
-        task = plain(reader.task())
-        level = await self._disks(reader.id.slot, [arguments["id"]], arguments["durability"])
-        return {"created": False, "level": level, "tasks": [task]}
+        task = reader.task()
+        level = await self._count_disks(reader.id.slot, [call.id], call.durability)
+        return StoredTasks(created=False, level=level, tasks=[task])
 
-    async def stored(self, arguments: dict[str, Any]) -> bool:
-        """Returns once this disk has the tasks. Raises Refused if one of them is unknown, or the write fails."""
-        for task in arguments["ids"]:
-            self.reads.known(task)
-        await self.writes.write(arguments["slot"], [])  # it is durable only after all earlier writes
+    @handles
+    async def _confirm_stored(self, call: ConfirmStored) -> bool:
+        for task in call.ids:
+            self._store.open_even_if_deleted(task)
+        await self._store.write_facts(call.slot, [])  # it is durable only after all earlier writes
         return True
 
-    async def _write(self, submissions: list[Submission], facts: list[FactOf], durability: int | None) -> int:
-        """The number of disks that have the tasks. No facts means that the tasks already existed."""
-        slot = submissions[0].slot
-        if facts:
-            return await self.writes.write(slot, facts, durability=durability)
-        return await self._disks(slot, [submission.ids[-1] for submission in submissions], durability)
-
-    async def _disks(self, slot: int, ids: list[str], durability: int | None) -> int:
-        """The number of disks that have these known tasks. Their first request may still wait for its disks."""
-        await self.writes.write(slot, [])
-        peers = [] if durability == 1 else self.core.replicator.peers(slot)
-        if any(self.core.protocol_of(peer) < SINCE for peer in peers):
-            return 2  # such a replica cannot be asked
-        answers = await self.writes.driver.rpc.call_all(peers, "stored", {"slot": slot, "ids": ids})
+    async def _count_disks(self, slot: int, ids: list[str], durability: int | None) -> int:
+        """Count the disks that have these known tasks. Their first request may still wait for its disks."""
+        await self._store.write_facts(slot, [])
+        peers = [] if durability == 1 else self._core.replicator.peers(slot)
+        answers = await self._store.driver.rpc.call_all(peers, ConfirmStored(slot, ids))
         return require_disks(1 + any(answers.values()), durability)
-
-    def _facts_of(self, submission: Submission, arguments: dict[str, Any]) -> list[FactOf]:
-        """The facts that create the tasks."""
-        self._check_name(submission, arguments["tenant"])
-        origin = Origin(
-            node=arguments["origin"],
-            writer=self.core.writer,
-            roots=arguments["roots"],
-            slots=self.core.config.slots,
-        )
-        return user_facts.submit_facts(
-            submission, origin, tenant=arguments["tenant"], key=arguments["key"], now_ms=wall_ms()
-        )
 
     def _check_name(self, submission: Submission, tenant: str) -> None:
         """A name stands for one task, or for the tasks of its `sinks`. Raises Refused if it would stand for both."""
@@ -107,28 +376,23 @@ class Submits:
             return
         slot, (name, several, _) = submission.slot, submission.name.partition(".")
         if several:
-            self.writes.driver.compactor.unarchive(slot, batch_name(task_digest(tenant, name)))
+            self._store.driver.compactor.unarchive(slot, batch_name(task_digest(tenant, name)))
         prefix = f"{name}."
-        for batch, entry in self.core.replicator.ledger(slot).batches.items():
+        for batch, entry in self._core.replicator.ledger(slot).batches.items():
             taken = entry.name == name if several else (entry.name or "").startswith(prefix)
             if taken and entry.tenant == tenant and not self._reader(slot, batch).desired.deleted:
                 raise name_taken(name, several=bool(several))
 
     def _reader(self, slot: int, batch: str) -> TaskReader:
-        return TaskReader(self.core, TaskId(slot, batch, 0), wall_ms())
+        return TaskReader(self._core, TaskId(slot, batch, 0), wall_ms())
 
-    def _again(
-        self, ledger: Ledger, entry: Batch, submission: Submission, arguments: dict[str, Any]
-    ) -> tuple[bool, list[FactOf]]:
-        """The batch exists: this is the same request again, or a named task that is submitted once more.
-
-        Returns whether the task comes back after it was deleted, and the facts to write.
-        """
-        key = arguments["key"]
+    def _resubmit(self, entry: Batch, submission: Submission, call: CreateTasks) -> list[Command]:
+        """List the commands for a batch that exists: the request is a repeat, or a named task is submitted again."""
+        key, force = call.key, call.force
         if submission.name is None:
             if entry.content != submission.content:
-                raise _outrun(submission)
-            return False, []
+                raise _refuse_conflict(submission)
+            return []
         reader = self._reader(submission.slot, submission.batch)
         repeated = entry.key == key or user_facts.already_requested(entry, "run", key, [0])
         spec = reader.effective.spec if repeated else reader.effective.current
@@ -141,28 +405,19 @@ class Submits:
                 f"task {submission.name}, created by this request (Idempotency-Key), has since been deleted"
             )
             raise refuse(409, "deleted", f"{detail}; to create it again, use another key")
-        force = arguments["force"]
         anew = spec.mode == "incremental" and not deleted and force
-        if repeated or (not deleted and goes_on(spec, reader.state()[0], force=force)):
-            return False, []
-
-        def wish(kind: str, values: dict[str, Any], run: str = "") -> FactOf:
-            return self.writes.wish(ledger, submission.batch, 0, kind, key, values, run)
-
-        facts = []
+        if repeated or (not deleted and needs_no_run(spec, reader.state()[0], force=force)):
+            return []
+        commands: list[Command] = []
         if deleted:
-            self._check_name(submission, arguments["tenant"])
-            facts += [
-                wish("undelete", {}),
-                wish("replace", {"spec": submission.specs[0], "generation": 1}),
-            ]
+            self._check_name(submission, call.tenant)
+            commands += [Undelete(), ReplaceSpec(submission.specs[0], generation=1)]
         elif anew or spec.range != submitted.range:
-            facts.append(wish("replace", {"spec": submission.specs[0], "generation": int(anew)}))
-        facts.append(wish("run", {"force": True} if force else {}, run_name("submit", reader, key)))
-        return deleted, facts
+            commands.append(ReplaceSpec(submission.specs[0], generation=int(anew)))
+        return [*commands, StartRun(name_run("submit", reader, key), force=force)]
 
 
-def _outrun(submission: Submission) -> Refused:
+def _refuse_conflict(submission: Submission) -> Refused:
     """Another request took the key or the name. If two replicas accept one each at the same moment, each learns of the
     other while it waits for the second disk. If it learns of it later, the task's `warnings` say so.
     """
@@ -183,7 +438,7 @@ def name_taken(name: str, *, several: bool) -> Refused:
     return refuse(409, "name-taken", f"{detail}; {remedy}")
 
 
-def goes_on(spec: TaskSpec, state: str, *, force: bool) -> bool:
+def needs_no_run(spec: TaskSpec, state: str, *, force: bool) -> bool:
     """Whether a resubmitted task needs no new run, because it collects new data automatically."""
     return spec.mode == "incremental" and not force and state not in TERMINAL
 

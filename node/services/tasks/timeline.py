@@ -37,7 +37,7 @@ def timeline(reader: TaskReader) -> list[LogEntry]:
 
 
 def _changes(reader: TaskReader) -> Iterator[LogEntry]:
-    wishes = sorted(reader.facts.wishes, key=lambda wish: (wish.revision, wish.at_ms))
+    wishes = sorted(reader.facts.commands, key=lambda wish: (wish.revision, wish.at_ms))
 
     def spec(count: int) -> Any:
         return msgspec.to_builtins(effective(reader.raw, merge.desired(wishes[:count])).current)

@@ -3,46 +3,93 @@
 import asyncio
 import base64
 import uuid
-from typing import Any
+from typing import Literal
 
 from aiohttp import web
 
 from collect_node.schema.backup import MAX_HISTORY, ImportRequest, ImportResult, TaskHistory
-from node.api.request import check_parameters, read_table, ref_of, tenant_of
-from node.api.response import json_answer
-from node.api.route import TENANT, Route, part
+from node.api.request import (
+    read_table,
+)
+from node.api.route import get, post
+from node.calls import (
+    Call,
+    handles,
+)
 from node.clock import wall_ms
 from node.core import user_facts
 from node.core.history import History
 from node.core.user_facts import FactOf
 from node.problems import Refused, count_errors, refuse
 from node.service import Host
-from node.services.tasks.router import TaskRouter
-from node.services.tasks.write import require_disks
+from node.services.tasks.replicas import (
+    PathTask,
+    ReadTask,
+    Replicas,
+)
+from node.services.tasks.store import require_disks
+from node.services.tasks.submit import TaskSubmits
 from node.spec.problems import InvalidSpec
 from sharding.ids import parse
 from state import facts as model
 from state import merge
+from state.commands import (
+    Command,
+    Pause,
+    ReplayLetters,
+    RetryRun,
+    Undelete,
+)
 from state.snapshot import Kept
 from state.storage.archive import packed, unpacked
 
+ImportOutcome = Literal["imported", "exists", "differs"]
+
+
+class ReadTaskHistory(Call[bytes], name="task-history"):
+    """Any node -> a replica in the home region. Answer: the facts of the batch, compressed."""
+
+    slot: int
+    batch: str
+
+
+class ImportTask(Call[ImportOutcome], name="import", kw_only=True):
+    """Any node -> a replica: create a batch from its compressed facts. `plan`: change nothing."""
+
+    slot: int
+    batch: str
+    facts: bytes
+    plan: bool
+    pause: bool
+    origin: str
+    roots: dict[str, str]
+
 
 class Histories:
-    def __init__(self, host: Host, router: TaskRouter) -> None:
-        self._host, self._core, self._router = host, host.core, router
-        self.operations = {"task-history": self._read, "import": self._write}
+    tag = "backup"
 
-    async def export(self, ref: str, tenant: str | None) -> TaskHistory:
-        task = parse((await self._router.get(ref, tenant=tenant)).id)
-        assert task is not None
-        data = await self._router.ask_slot(
-            task.slot, "task-history", {"slot": task.slot, "batch": task.batch}
+    def __init__(self, host: Host, replicas: Replicas, submits: TaskSubmits) -> None:
+        self._host, self._core, self._replicas, self._submits = host, host.core, replicas, submits
+
+    @get("/v1/tasks/{id}/history", role="admin", problems=(404, 409, 503))
+    async def read_task_history(self, task: PathTask) -> TaskHistory:
+        """Export a task with its runs, cursor, coverage and dead letters, for another mesh."""
+        task_id = await self._replicas.find_id(task)
+        await self._replicas.read(task_id.slot, ReadTask(str(task_id)))  # refuses a deleted task
+        facts = await self._replicas.read(
+            task_id.slot, ReadTaskHistory(task_id.slot, task_id.batch), home_only=True
         )
-        return TaskHistory.from_bytes(str(task), data)
+        return TaskHistory.from_bytes(str(task_id), facts)
 
-    async def take(self, given: TaskHistory, request: ImportRequest) -> ImportResult:
+    @post("/v1/imports", role="admin", body=ImportRequest, problems=(422,))
+    async def import_tasks(self, request: web.Request) -> list[ImportResult]:
+        """Create tasks from their histories. The answer says what became of each. An existing task is never changed."""
+        body, _ = await read_table(request.clone(client_max_size=2 * MAX_HISTORY), ImportRequest)
+        return await asyncio.gather(*(self._try_import(history, body) for history in body.histories))
+
+    async def _try_import(self, given: TaskHistory, request: ImportRequest) -> ImportResult:
         try:
-            return ImportResult(given.task, await self._take(given, request))
+            return ImportResult(given.task, await self._import_history(given, request))
         except InvalidSpec as error:
             return ImportResult(given.task, "refused", count_errors(error.items, "the task"))
         except Refused as refused:
@@ -50,7 +97,7 @@ class Histories:
         except ValueError as error:
             return ImportResult(given.task, "refused", str(error))
 
-    async def _take(self, given: TaskHistory, request: ImportRequest) -> Any:
+    async def _import_history(self, given: TaskHistory, request: ImportRequest) -> ImportOutcome:
         if (task := parse(given.task)) is None:
             raise ValueError("this is not a task id")
         data = base64.b64decode(given.facts)
@@ -58,29 +105,27 @@ class Histories:
         entry, roots = history.entry, self._host.health.roots
         if missing := sorted(entry.roots.keys() - roots.keys()):
             raise ValueError(f"this node has no root {missing[0]}; declare [roots.{missing[0]}] in node.toml")
-        named = entry.name and await self._router.home_regions.named(
-            entry.name, entry.tenant, self._router.ask_slot
-        )
+        named = entry.name and await self._replicas.find_named(entry.name, entry.tenant)
         if named and named != history.id:
             return "differs"
         if request.check and not named:
             await self._check(history)
-        arguments = {
-            "slot": task.slot, "batch": task.batch, "facts": data, "plan": request.plan, "pause": not request.resume,
-            "origin": self._core.me, "roots": {name: roots[name][1] for name in entry.roots},
-        }  # fmt: skip
-        return await self._router.ask_slot(task.slot, "import", arguments, write=True)
+        call = ImportTask(
+            slot=task.slot, batch=task.batch, facts=data, plan=request.plan, pause=not request.resume,
+            origin=self._core.me, roots={name: roots[name][1] for name in entry.roots},
+        )  # fmt: skip
+        return await self._replicas.write(task.slot, call)
 
     async def _check(self, history: History) -> None:
         task = history.task().effective
         if task.spec.isolated and task.spec.tenant not in self._host.quotas.tenants:
             raise ValueError(f"it lacks the tenant; run `collect tenant create {task.spec.tenant}` there")
-        checked = self._router.checker().check_line(task.raw)
+        checked = self._submits.build_checker().check_line(task.raw)
         if checked.spec.isolated != task.spec.isolated:
             raise ValueError(
                 "it isolates the tenant, and this task is not isolated; submit the task there instead"
             )
-        await self._router.admit([checked])
+        await self._submits.admit_tasks([checked])
 
     # ---- on a replica of the slot
 
@@ -91,8 +136,9 @@ class Histories:
         except ValueError:
             return None
 
-    async def _read(self, arguments: dict[str, Any]) -> bytes:
-        history = self._known(arguments["slot"], arguments["batch"])
+    @handles
+    async def _read_history(self, call: ReadTaskHistory) -> bytes:
+        history = self._known(call.slot, call.batch)
         if history is None:
             raise refuse(404, "not-found", "there is no such task")
         if history.entry.count > 1:
@@ -107,22 +153,22 @@ class Histories:
             )
         return data
 
-    async def _write(self, arguments: dict[str, Any]) -> str:
-        """Returns the `result` of `Imported`."""
+    @handles
+    async def _write_history(self, call: ImportTask) -> ImportOutcome:
         self._host.health.check_intake()
-        slot, batch = arguments["slot"], arguments["batch"]
-        history, known = History(slot, batch, unpacked(arguments["facts"])), self._known(slot, batch)
+        slot, batch = call.slot, call.batch
+        history, known = History(slot, batch, unpacked(call.facts)), self._known(slot, batch)
         if known is not None and (known.count() or known.entry.count > 1 or not known.same_submit(history)):
             return "exists" if known.includes(history) else "differs"
-        if not arguments["plan"]:
+        if not call.plan:
             self._host.driver.compactor.unarchive(slot, batch)
-            require_disks(await self._host.driver.write(slot, self._facts(history, known, arguments)), None)
+            require_disks(await self._host.driver.write(slot, self._facts(history, known, call)), None)
         return "imported"
 
-    def _facts(self, history: History, deleted: History | None, arguments: dict[str, Any]) -> list[FactOf]:
+    def _facts(self, history: History, deleted: History | None, call: ImportTask) -> list[FactOf]:
         """`deleted`: what this mesh remembers of the task. The task comes back with the runs of both histories."""
         history.for_every_writer()
-        paused = [task.id.place for task in history.unfinished() if arguments["pause"] or task.desired.paused]
+        paused = [task.id.place for task in history.unfinished() if call.pause or task.desired.paused]
         there = (
             {fact.key for fact in deleted.ledger.facts() if fact.key[0] not in "rpq"} if deleted else set()
         )
@@ -130,12 +176,12 @@ class Histories:
             task = history.task()
             cancelled_at, request = task.desired.cancelled_at, task.next_request()
             history.ledger.unarchive(deleted.ledger.facts())
-            self._wish(history, [0], "undelete", {"cancelled_at": cancelled_at, "paused": bool(paused)})
+            self._add_command(history, [0], Undelete(cancelled_at, paused=bool(paused)))
             if request is not None and not task.cancelled(request):
                 self._continue(history, request)
         elif paused:
-            self._wish(history, paused, "pause", {})
-        facts = history.rewritten(self._core.writer, origin=arguments["origin"], roots=arguments["roots"])
+            self._add_command(history, paused, Pause())
+        facts = history.rewritten(self._core.writer, origin=call.origin, roots=call.roots)
         new = {
             fact[1]: fact for fact in facts if fact[1] not in there and not (deleted and fact[1][0] == "b")
         }
@@ -148,46 +194,17 @@ class Histories:
         run = task.facts.runs.get(request.run)
         if run is None or (fact := merge.run_fact(run.facts)) is None or fact.state != "cancelled":
             return
-        replays = request.kind == "letters"
-        kind, arguments = ("letters", request.arguments) if replays else ("retry", {"origin": request.run})
+        kind = "letters" if request.kind == "letters" else "retry"
         name = user_facts.run_name(
             kind, task.tenant, f"{task.id}|{request.run}",
             now_ms=wall_ms(), revision=task.desired.revision + 1, known=task.facts.runs,
         )  # fmt: skip
-        self._wish(history, [0], kind, arguments, name)
+        command = ReplayLetters(name, request.letters) if kind == "letters" else RetryRun(name, request.run)
+        self._add_command(history, [0], command)
 
-    def _wish(
-        self, history: History, indices: list[int], kind: str, arguments: dict[str, Any], run: str = ""
-    ) -> None:
-        _, key, wish = user_facts.wish(
-            history.ledger, history.id.batch, indices, kind,
-            writer=self._core.writer, key=uuid.uuid4().hex, now_ms=wall_ms(), arguments=arguments, run=run,
+    def _add_command(self, history: History, indices: list[int], command: Command) -> None:
+        _, key, fact = user_facts.build_command_fact(
+            history.ledger, history.id.batch, indices, command,
+            writer=self._core.writer, key=uuid.uuid4().hex, now_ms=wall_ms(),
         )  # fmt: skip
-        history.ledger.unarchive([Kept(key, model.encode(wish))])
-
-
-async def read_task_history(request: web.Request) -> web.Response:
-    check_parameters(request, "tenant")
-    return json_answer(await part(request, Histories).export(ref_of(request), tenant_of(request)))
-
-
-async def import_tasks(request: web.Request) -> web.Response:
-    """The answer says what became of each history. A task that exists is never changed."""
-    check_parameters(request)
-    body, _ = await read_table(request.clone(client_max_size=2 * MAX_HISTORY), ImportRequest)
-    histories = part(request, Histories)
-    return json_answer(await asyncio.gather(*(histories.take(given, body) for given in body.histories)))
-
-
-ROUTES = (
-    Route(
-        method="GET", path="/v1/tasks/{id}/history", handler=read_task_history, name="read_task_history", tag="backup",
-        role="admin", about="A task with its runs, cursor, coverage and dead letters, for another mesh.",
-        parameters=(TENANT,), answers={200: TaskHistory}, problems=(404, 409, 503),
-    ),
-    Route(
-        method="POST", path="/v1/imports", handler=import_tasks, name="import_tasks", tag="backup", role="admin",
-        about="Create tasks from their histories.",
-        body=ImportRequest, answers={200: list[ImportResult]}, problems=(422,),
-    ),
-)  # fmt: skip
+        history.ledger.unarchive([Kept(key, model.encode(fact))])

@@ -17,14 +17,14 @@ from typing import Any
 import msgspec
 
 from collect_node import Client
-from node.services.tasks.router import Submitted, TaskRouter
+from node.services.tasks.submit import Submitted, TaskSubmits
 from node.spec.check import Checked
 from tests.node.running import RunningNode
 
 LINES = 100_000
 
 
-async def forget(_: TaskRouter, specs: Sequence[Checked], *, key: str, **_more: Any) -> Submitted:
+async def forget(_: TaskSubmits, specs: Sequence[Checked], *, key: str, **_more: Any) -> Submitted:
     """Accept everything and store nothing."""
     return Submitted(
         key="", ids=[f"{key}/{index}" for index in range(len(specs))], created=True, durability=2
@@ -48,7 +48,7 @@ async def measure(url: str, size: int) -> float:
 
 
 if __name__ == "__main__":
-    TaskRouter.submit = forget  # type: ignore[assignment,method-assign]  # only what stands before it is measured
+    TaskSubmits.submit = forget  # type: ignore[assignment,method-assign]  # only what stands before it is measured
     with tempfile.TemporaryDirectory() as folder, closing(RunningNode(Path(folder))) as node:
         for size in (50, 500, 10_000):
             print(f"{size:>6} lines a request: {asyncio.run(measure(node.url, size)):>9,.0f} lines/s")

@@ -2,7 +2,7 @@
 
 What the walk follows: functions by their names in the module; methods of `self`, of the objects that a handler gets by
 their types, of attributes that a constructor's annotated parameters were put into, of what a function says it returns;
-what a node asks of another by an operation's name. A refusal counts where its status stands as a number. What is caught
+what a node asks of another with a call. A refusal counts where its status stands as a number. What is caught
 for good is left out.
 """
 
@@ -20,17 +20,9 @@ from node.api.route import Route
 from node.api.signature import RequestSignature
 from node.calls import Call
 from node.problems import Refused
-from node.runtime.calls import Operation
-from node.runtime.health import NodeHealth
+from node.runtime.calls import Rpc
 from node.service import Host, Service
-from node.services.tasks.write import TaskWrites
 
-HANDED_IN: dict[tuple[type, str], Callable[..., Any]] = {
-    (TaskWrites, "check_intake"): NodeHealth.check_intake
-}
-"""Methods of another object that a constructor was given."""
-ASKING = frozenset({"ask_slot", "_ask", "call"})
-"""Methods that take the name of an operation of another node."""
 GATHERING = frozenset({"call_all", "ask_live_nodes", "collect_outcomes"})
 """Methods that ask many nodes, and do not pass their refusals on."""
 
@@ -52,7 +44,7 @@ def _list_entry_points(route: Route) -> Iterator[Known]:
         yield read_table, None
 
 
-def statuses(handler: Route | Callable[..., Any], operations: Mapping[str, Operation]) -> set[int]:
+def statuses(handler: Route | Callable[..., Any], operations: Mapping[str, Any]) -> set[int]:
     """Of all refusals that the handler can reach. `operations`: what nodes ask of each other, by name."""
     found: set[int] = set()
     seen: set[Known] = set()
@@ -79,7 +71,7 @@ def _tree(function: Any) -> ast.AST:
 class _Walk:
     """One function: the statuses that stand in it, and what it calls."""
 
-    def __init__(self, function: Any, owner: type | None, operations: Mapping[str, Operation]) -> None:
+    def __init__(self, function: Any, owner: type | None, operations: Mapping[str, Any]) -> None:
         self.function, self.owner = inspect.unwrap(function), owner
         self.names = self.function.__globals__
         self.locals: dict[str, type] = {}
@@ -101,8 +93,6 @@ class _Walk:
             for target, value in _assigned(node):
                 if isinstance(target, ast.Name) and (made := self._type(value)) is not None:
                     self.locals[target.id] = made
-                if isinstance(target, ast.Name) and target.id == "operation":
-                    yield from self._asked(value)
         if isinstance(node, ast.Call):
             yield from self._called(node)
         if isinstance(node, ast.Attribute):
@@ -116,32 +106,26 @@ class _Walk:
                 yield from _numbers(call.args[0])
             case ast.Name(id=name):
                 function = self.names.get(name)
-                if inspect.isclass(function) and issubclass(function, Call):
-                    yield from self._asked(ast.Constant(function.wire_name))
+                yield from self._find_handler(function)
                 if inspect.isfunction(function) and function.__module__.startswith("node."):
                     yield function, None
-            case ast.Attribute(attr=name) if name in ASKING:
-                for argument in call.args:
-                    yield from self._asked(argument)
+            case ast.Attribute(attr="read_about"):
+                yield from self._find_handler(self.names.get(getattr(call.args[1], "id", "")))
             case _:
                 pass
 
-    def _asked(self, named: ast.expr) -> Iterator[Known]:
-        """The operations of other nodes that an expression names."""
-        for part in ast.walk(named):
-            operation: Any = self._operations.get(str(part.value)) if isinstance(part, ast.Constant) else None
-            if operation is not None:
-                operation = getattr(operation, "answer", operation)
-                yield operation.__func__, type(operation.__self__)
+    def _find_handler(self, call_type: object) -> Iterator[Known]:
+        """Yield the method that answers this type of call, if it is one."""
+        if inspect.isclass(call_type) and issubclass(call_type, Call):
+            method: Any = self._operations[call_type.wire_name].answer
+            yield method.__func__, type(method.__self__)
 
     def _method(self, node: ast.Attribute) -> Iterator[Known]:
         """A method that is called here, or handed on."""
         owner = self._type(node.value)
-        if owner is None:
+        if owner is None or owner is Rpc:  # its own refusals are about calls that a node does not know
             return
-        if (owner, node.attr) in HANDED_IN:
-            yield HANDED_IN[owner, node.attr], NodeHealth
-        elif inspect.isfunction(method := inspect.getattr_static(owner, node.attr, None)):
+        if inspect.isfunction(method := inspect.getattr_static(owner, node.attr, None)):
             yield method, owner
 
     def _type(self, value: ast.expr) -> type | None:

@@ -33,7 +33,7 @@ class Steps:
         if event == "c_call" and (frame.f_code is parse_json.__code__ or _decodes_a_spec(called)):
             self.decodes.append("/".join(Path(frame.f_code.co_filename).parts[-2:]))
         elif event == "call" and frame.f_code is Routes.replicas.__code__ and frame.f_back:
-            self.questions.append(frame.f_back.f_locals.get("operation", ""))
+            self.questions.append(frame.f_back.f_locals["call"].wire_name)
 
 
 def _decodes_a_spec(called: Any) -> bool:

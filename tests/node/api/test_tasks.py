@@ -12,7 +12,7 @@ from aiohttp import ClientSession
 from collect_node import Client, ProblemError
 from collect_node.schema.tasks import Problem, Task, VerifyLine
 from node.services.tasks.bulk_routes import TOGETHER
-from node.services.tasks.router import TaskRouter
+from node.services.tasks.submit import TaskSubmits
 from tests.node.running import RunningNode, over
 
 GOOD: dict[str, Any] = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
@@ -159,7 +159,7 @@ async def test_a_refused_name_keeps_back_no_other_line(client: Client) -> None:
 async def test_many_names_in_one_batch_do_not_all_wait_for_the_disk_together(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    submit, now, most = TaskRouter.submit, 0, 0
+    submit, now, most = TaskSubmits.submit, 0, 0
 
     async def counted(*arguments: Any, **named: Any) -> Any:
         nonlocal now, most
@@ -170,7 +170,7 @@ async def test_many_names_in_one_batch_do_not_all_wait_for_the_disk_together(
         finally:
             now -= 1
 
-    monkeypatch.setattr(TaskRouter, "submit", counted)
+    monkeypatch.setattr(TaskSubmits, "submit", counted)
     count = 3 * TOGETHER
     answer = await client.submit_batch(lines(*({**GOOD, "name": f"n{number}"} for number in range(count))))
     assert answer.accepted == count
@@ -234,7 +234,7 @@ async def test_sorted_pages(client: Client) -> None:
 async def test_too_many_tasks_to_sort(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     await client.submit_batch(lines(*({**LATER, "tenant": "crowd"} for _ in range(12))))
     assert not (await client.list_tasks(tenant="crowd", sort="name")).unsorted
-    monkeypatch.setattr("node.services.tasks.read.MOST_SORTED", 10)
+    monkeypatch.setattr("node.services.tasks.listing.MOST_SORTED", 10)
     page = await client.list_tasks(tenant="crowd", sort="name")
     assert (len(page.items), page.unsorted) == (10, True)
 
@@ -284,7 +284,7 @@ async def test_shards_come_in_pages(
     async with http.get(following) as last:
         assert [shard["id"] for shard in await last.json()] == [whole[3].id]
         assert not last.links
-    monkeypatch.setattr("node.services.tasks.routes.MAX_LIMIT", 2)
+    monkeypatch.setattr("node.services.tasks.read.MAX_LIMIT", 2)
     monkeypatch.setattr("collect_node.client.client.SHARDS_PER_PAGE", 2)
     assert await client.list_shards(partial.id) == whole
 

@@ -17,7 +17,7 @@ from node.backup.objects import Entry, Object
 from node.backup.replay import Replay
 from node.backup.stores import FolderStore, open_store
 from node.clock import wall_ms
-from state.facts import Fact, Part, Wish, encode
+from state.facts import CommandFact, Fact, Part, encode
 from state.snapshot import Kept
 from tests.node.backup.conftest import KEYS
 from tests.node.running import local_config, ready
@@ -180,6 +180,6 @@ def test_each_loss_is_named_and_costs_only_its_own_facts(tmp_path: Path) -> None
 
 def test_a_name_that_was_forgotten_and_used_again_is_not_deleted(tmp_path: Path) -> None:
     write(tmp_path, "a", 1, submit("t", 1000))
-    write(tmp_path, "a", 2, {"w|t|x|n.1": Wish(1, "delete", 2000, [0])})
+    write(tmp_path, "a", 2, {"w|t|x|n.1": CommandFact(1, "delete", 2000, [0])})
     write(tmp_path, "a", 3, submit("t", 3000))
     assert [names(tmp_path, at_ms) for at_ms in (999, 1999, 2000, 3000)] == [set(), {"t"}, set(), {"t"}]

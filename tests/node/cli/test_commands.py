@@ -303,7 +303,7 @@ def test_list_show_and_forms(mesh: RunningNode, capsys: Capture, monkeypatch: py
         done(capsys, "list", *mine, "--sort", by)[0].splitlines()[1:] for by in ("created", "-created")
     ]
     assert ordered[0] == ordered[1][::-1]
-    monkeypatch.setattr("node.services.tasks.read.MOST_SORTED", 1)
+    monkeypatch.setattr("node.services.tasks.listing.MOST_SORTED", 1)
     assert "too many tasks match" in done(capsys, "list", *mine, "--sort", "name")[1]
     assert "state" in done(capsys, "show", "form-a", *mine)[0]
     assert json.loads(done(capsys, "show", "form-a", *mine, "-o", "json")[0])["name"] == "form-a"

@@ -8,6 +8,8 @@ import json
 import random
 from typing import Any
 
+import msgspec
+
 from collect_node.plugin import ShardPlan
 from gossip.identity import Boot, NodeId
 from gossip.member import Member, Meta, State
@@ -22,6 +24,7 @@ from node.core.task_view import TaskReader
 from node.core.user_facts import Origin
 from sharding.ids import parse
 from state import merge
+from state.commands import COMMAND_TYPES
 from state.entries import Batch
 from state.facts import FIRST_RUN, RunFact
 from state.replication.messages import Append, Resend, Send, Settled
@@ -167,9 +170,10 @@ class Desk:
     def wish(self, task: str, kind: str, *, run: str = "", **arguments: Any) -> None:
         at = parse(task)
         assert at is not None
-        fact = user_facts.wish(
-            self.core.replicator.ledger(at.slot), at.batch, [at.place], kind, writer=self.core.writer,
-            key=str(next(self._keys)), now_ms=self.wall, arguments=arguments, run=run,
+        command = msgspec.convert({**arguments, "run": run}, COMMAND_TYPES[kind])
+        fact = user_facts.build_command_fact(
+            self.core.replicator.ledger(at.slot), at.batch, [at.place], command, writer=self.core.writer,
+            key=str(next(self._keys)), now_ms=self.wall,
         )  # fmt: skip
         self.core.write(at.slot, [fact], self.now, self.wall)
         self.flush()

@@ -15,7 +15,7 @@ from node.core.scheduling.queue import BulkGroup
 from node.core.task_view import TaskReader
 from node.core.user_facts import run_name
 from sharding.ids import parse
-from state.facts import FIRST_RUN, Ended, Fact, Finished, RunFact, Totals, Wish, key_of
+from state.facts import FIRST_RUN, CommandFact, Ended, Fact, Finished, RunFact, Totals, key_of
 from tests.node.core.harness import WALL, Desk, member, run_all, settle, spec
 from tests.node.core.scheduling.test_pause import NAMES, TTL, Mesh
 from tests.node.core.scheduling.test_takeover import mesh, steward_of
@@ -261,7 +261,7 @@ def test_a_later_run_waits_behind_a_run_whose_wish_is_late() -> None:
     later = run_name("run", "t", "later", now_ms=desk.wall, revision=1)
     desk.wish(task, "run", run=later)
     assert not desk.jobs
-    wish = Wish(1, "run", WALL, [0], run=run)
+    wish = CommandFact(1, "run", WALL, [0], run=run)
     at = desk.reader(task).id
     desk.core.write(
         at.slot, [(at.batch, key_of("w", at.batch, "late", desk.core.writer), wish)], desk.now, desk.wall

@@ -4,9 +4,10 @@ from collections import Counter
 
 import pytest
 
-from node.core.user_facts import run_name, wish
+from node.core.user_facts import build_command_fact, run_name
 from node.spec.schedule import instant_name
 from sharding.ids import parse
+from state.commands import ReplaceSpec
 from tests.node.core.harness import Desk, spec
 
 
@@ -181,10 +182,10 @@ def test_clocks_that_differ_a_little_start_no_run(desk: Desk) -> None:
     desk.step(3600, pace=60)
     at = parse(task)
     assert at is not None
-    hourly = {"spec": spec("many", name="n", schedule="every 1h"), "generation": 0, "rescheduled": True}
-    fact = wish(
-        desk.core.replicator.ledger(at.slot), at.batch, [at.place], "replace", writer=desk.core.writer,
-        key="k", now_ms=desk.wall + 1000, arguments=hourly,
+    hourly = ReplaceSpec(spec("many", name="n", schedule="every 1h"), rescheduled=True)
+    fact = build_command_fact(
+        desk.core.replicator.ledger(at.slot), at.batch, [at.place], hourly, writer=desk.core.writer,
+        key="k", now_ms=desk.wall + 1000,
     )  # fmt: skip
     desk.core.write(at.slot, [fact], desk.now, desk.wall)
     desk.flush()

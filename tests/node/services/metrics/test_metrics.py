@@ -20,7 +20,7 @@ from node.core.scheduling.results import RunCounters
 from node.service import Metric, Service
 from node.services import SERVICES
 from node.services.metrics.exposition import MOST, Exposition
-from node.services.tasks.metrics import metrics_of
+from node.services.tasks.service import metrics_of
 from tests.node.core.harness import Desk
 from tests.node.host import host_of
 from tests.node.running import RunningNode, over, ready

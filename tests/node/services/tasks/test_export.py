@@ -4,13 +4,14 @@ import hashlib
 import json
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from node.execution.roots import FolderRoots
 from node.problems import Refused
-from node.services.tasks.export import PIECE, Exporter, exported
+from node.services.tasks.export import PIECE, Exporter, ExportPiece, ReadExportPiece, stream_export
 
 
 def publish(folder: Path, *runs: str) -> None:
@@ -30,17 +31,15 @@ def nothing(_pieces: int) -> None: ...
 async def export(root: Path, meanwhile: Callable[[int], None] = nothing, *, plugin: str = "jsonl") -> bytes:
     """`meanwhile(n)` is called after the n-th piece."""
     exporter = Exporter(FolderRoots({"default": root}))
-    needs = {
-        "task": {"spec": {"sink": [{"plugin": plugin, "path": "out"}]}},
-        "nodes": [{"id": "a", "eligible": True}],
-    }
+    task = SimpleNamespace(spec={"sink": [{"plugin": plugin, "path": "out"}]})
+    placement: Any = SimpleNamespace(task=task, nodes=[SimpleNamespace(id="a", eligible=True)])
 
-    async def ask(_node: str, arguments: dict[str, Any]) -> Any:
-        return await exporter.piece(arguments)
+    async def ask(_node: str, call: ReadExportPiece) -> ExportPiece:
+        return await exporter.read_piece(call)
 
     found = b""
     pieces = 0
-    async for piece in exported(needs, ask):
+    async for piece in stream_export(placement, ask):
         found += piece
         meanwhile(pieces := pieces + 1)
     return found
@@ -109,10 +108,10 @@ async def test_the_work_grows_linearly_with_the_parts(
 async def test_a_manifest_that_was_replaced_is_read_again(out: Path) -> None:
     """The new one has the same length."""
     exporter = Exporter(FolderRoots({"default": out.parent}))
-    question = {"path": "out", "plugin": "jsonl", "at": [0, 0]}
-    assert (await exporter.piece(question))["data"][:1] == b"a"
+    question = ReadExportPiece("out", "jsonl")
+    assert (await exporter.read_piece(question)).data[:1] == b"a"
     publish(out, "b")
-    assert (await exporter.piece(question))["data"][:1] == b"b"
+    assert (await exporter.read_piece(question)).data[:1] == b"b"
 
 
 async def export_csv(base: Path, *parts: str) -> str:

@@ -1,7 +1,10 @@
 """The home region of a new task, and how far a node is from a target."""
 
 import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -9,18 +12,21 @@ import pytest
 from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from gossip.member import Member
+from node.calls import CallHandler
 from node.problems import Refused, refuse
-from node.runtime.calls import Operation, Routes, at_once
+from node.runtime.calls import at_once
 from node.services.tasks.home_region import (
     MAX_TARGETS,
     MEASURED_EVERY,
     HomeRegions,
     LatencyProbe,
+    MeasureLatency,
     NearestRegions,
     nearest,
     pinned,
     target_of,
 )
+from node.services.tasks.replicas import Replicas
 from node.spec.check import Checked
 from plugins.net import NetworkRules
 from sharding.ids import parse
@@ -92,28 +98,34 @@ class Mesh:
             self.wire.join(NodeId(name), {"nearness": self._nearness(region)})
         rpc = self.wire.join(self.desk.name, {"nearness": self._nearness("local")})
         self.nearest = NearestRegions(self.desk.core, rpc)
-        self.home_regions = HomeRegions(self.desk.core, Routes(self.desk.core), self.nearest)
+        self._replicas = Replicas(self.desk.core, rpc, Mock())
+        self.home_regions = HomeRegions(self.desk.core, self.with_replies(self.look), self.nearest)
 
-    def _nearness(self, region: str) -> Operation:
-        async def nearness(arguments: dict[str, Any]) -> float | None:
-            assert arguments == {"host": TARGET[0], "port": TARGET[1]}
+    def with_replies(self, look: Callable[[int, Any], Any]) -> Replicas:
+        """Have `look` answer for the replicas of all slots."""
+        vars(self._replicas)["read"] = look
+        return self._replicas
+
+    def _nearness(self, region: str) -> CallHandler:
+        async def nearness(call: MeasureLatency) -> float | None:
+            assert (call.host, call.port) == TARGET
             return self.seconds[region]
 
-        return nearness
+        return CallHandler(MeasureLatency, nearness)
 
     async def measure(self, nearest: str) -> None:
         """Return when this region is known as the nearest to the target."""
         async with at_once(self.nearest.run()):
             await until(lambda: self.nearest.region(TARGET) == nearest)
 
-    async def look(self, _slot: int, _operation: str, arguments: dict[str, Any]) -> Any:
-        task = parse(arguments["id"])
+    async def look(self, _slot: int, call: Any) -> Any:
+        task = parse(call.id)
         assert task is not None
         if task.region != self._known:
             raise refuse(404, "not-found", "it is not there")
 
     async def home(self, spec: Checked, *, tied: bool = False) -> str:
-        return await self.home_regions.home([spec], self.look, tied=tied)
+        return await self.home_regions.home([spec], tied=tied)
 
 
 async def test_a_task_goes_to_the_region_nearest_its_target() -> None:
@@ -158,34 +170,35 @@ async def test_a_new_sink_stays_in_the_region_of_the_others() -> None:
     """Otherwise the next submit of the whole file would not find it, and make it once more."""
     mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
 
-    async def look(slot: int, _operation: str, _arguments: dict[str, Any]) -> Any:
-        return [{"name": "sales.lake", "region": "us"}] if region_of(slot) == "us" else []
+    async def look(slot: int, _call: Any) -> Any:
+        return [SimpleNamespace(name="sales.lake", region="us")] if region_of(slot) == "us" else []
 
-    assert await mesh.home_regions.home([spec(name="sales.shop")], look) == "us"
-    assert await mesh.home_regions.home([spec(name="other.shop")], look) == "local"
+    mesh.with_replies(look)
+    assert await mesh.home(spec(name="sales.shop")) == "us"
+    assert await mesh.home(spec(name="other.shop")) == "local"
 
 
 async def test_all_regions_are_asked_for_a_name_at_once() -> None:
     mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
     all_asked = asyncio.Barrier(3)
 
-    async def look(_slot: int, _operation: str, _arguments: dict[str, Any]) -> Any:
+    async def look(_slot: int, _call: Any) -> Any:
         await all_asked.wait()
         raise refuse(404, "not-found", "it is not there")
 
     async with asyncio.timeout(5):
-        assert await mesh.home_regions.named("weather", "default", look) is None
+        assert await mesh.with_replies(look).find_named("weather", "default") is None
 
 
 async def test_a_name_in_this_region_is_found_without_the_others() -> None:
     mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
 
-    async def look(_slot: int, _operation: str, arguments: dict[str, Any]) -> Any:
-        if not arguments["id"].startswith("local-"):
+    async def look(_slot: int, call: Any) -> Any:
+        if not call.id.startswith("local-"):
             await asyncio.Event().wait()
 
     async with asyncio.timeout(5):
-        found = await mesh.home_regions.named("weather", "default", look)
+        found = await mesh.with_replies(look).find_named("weather", "default")
     assert found is not None
     assert found.region == "local"
 
@@ -193,12 +206,12 @@ async def test_a_name_in_this_region_is_found_without_the_others() -> None:
 async def test_a_name_is_found_although_another_region_does_not_answer() -> None:
     mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1}, known="us")
 
-    async def look(slot: int, operation: str, arguments: dict[str, Any]) -> Any:
-        if arguments["id"].startswith("eu-"):
+    async def look(slot: int, call: Any) -> Any:
+        if call.id.startswith("eu-"):
             raise refuse(503, "no-replica", "nobody answered")
-        return await mesh.look(slot, operation, arguments)
+        return await mesh.look(slot, call)
 
-    found = await mesh.home_regions.named("weather", "default", look)
+    found = await mesh.with_replies(look).find_named("weather", "default")
     assert found is not None
     assert found.region == "us"
 
@@ -206,13 +219,13 @@ async def test_a_name_is_found_although_another_region_does_not_answer() -> None
 async def test_a_name_is_not_free_while_a_region_does_not_answer() -> None:
     mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
 
-    async def look(slot: int, operation: str, arguments: dict[str, Any]) -> Any:
-        if arguments["id"].startswith("eu-"):
+    async def look(slot: int, call: Any) -> Any:
+        if call.id.startswith("eu-"):
             raise refuse(503, "no-replica", "nobody answered")
-        return await mesh.look(slot, operation, arguments)
+        return await mesh.look(slot, call)
 
     with pytest.raises(Refused, match="nobody answered"):
-        await mesh.home_regions.named("weather", "default", look)
+        await mesh.with_replies(look).find_named("weather", "default")
 
 
 async def test_a_task_with_on_partition_pause_needs_a_region_with_enough_voters() -> None:

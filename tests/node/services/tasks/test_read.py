@@ -7,14 +7,17 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from collect_node.schema.tasks import TASK_STATES
 from node.core.task_view import TaskReader
 from node.runtime.compaction import Compactor, Pace
 from node.runtime.storage import Storage
-from node.services.tasks import read
-from node.services.tasks.read import NO_STEWARD, TaskReads, why
+from node.services.tasks import listing
+from node.services.tasks.listing import SlotSearch
+from node.services.tasks.read import NO_STEWARD, TaskPlacement, explain_task
+from node.services.tasks.replicas import ListTasks
 from sharding.ids import parse
 from tests.node.core.harness import Desk, spec
 from tests.node.host import archive
@@ -54,7 +57,7 @@ def compactor(desk: Desk, tmp_path: Path) -> Iterator[Compactor]:
 
 async def ids(desk: Desk, compactor: Compactor, **arguments: Any) -> list[str]:
     query = {"slots": list(range(8)), "limit": 100, **arguments}
-    return [task["id"] for task in await TaskReads(desk.core, compactor).query(query)]
+    return [task.id for task in await SlotSearch(desk.core, compactor).list_by_id(ListTasks(**query))]
 
 
 def state_of(desk: Desk, task: str) -> str:
@@ -95,7 +98,7 @@ async def test_a_list_by_state_reads_few_other_tasks(
 async def test_other_work_has_turns_while_a_list_finds_nothing(
     desk: Desk, compactor: Compactor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(read, "TURN", 2)
+    monkeypatch.setattr(listing, "TURN", 2)
     for _ in range(8):
         desk.submit(spec("solo"))
     found, turns = await counted(ids(desk, compactor, tenant="nobody"))
@@ -107,7 +110,7 @@ async def test_other_work_has_turns_while_a_list_finds_nothing(
 async def test_a_batch_that_is_archived_while_the_list_is_made_is_listed(
     desk: Desk, compactor: Compactor, monkeypatch: pytest.MonkeyPatch, turns: int
 ) -> None:
-    monkeypatch.setattr(read, "TURN", 1)
+    monkeypatch.setattr(listing, "TURN", 1)
     replicator = desk.core.replicator
     slot, name = next(
         (slot, name)
@@ -116,23 +119,21 @@ async def test_a_batch_that_is_archived_while_the_list_is_made_is_listed(
         if len(batch.present) == 6
     )
     before = await ids(desk, compactor, slots=[slot])
-    listing = asyncio.create_task(ids(desk, compactor, slots=[slot]))
+    pending = asyncio.create_task(ids(desk, compactor, slots=[slot]))
     for _ in range(turns):
         await asyncio.sleep(0)
     archive(compactor, slot, name)
     assert name not in replicator.ledger(slot).batches
-    assert await listing == before
+    assert await pending == before
 
 
 @pytest.mark.parametrize("steward", [None, "a"])
-def test_a_scheduled_task_without_a_steward_says_so_first(steward: str | None) -> None:
-    task = {
-        "id": "t", "state": "scheduled", "reason": None, "steward": steward,
-        "next_run_at": "2026-01-01T00:00:00.000Z",
-    }  # fmt: skip
-    found = why({"task": task, "nodes": [], "errors": [], "running": []}).reasons
-    assert found[0] == (NO_STEWARD if steward is None else f"it runs next at {task['next_run_at']}")
-    assert found[-1] == f"it runs next at {task['next_run_at']}"
+def test_a_scheduled_task_without_a_steward_says_so_first(desk: Desk, steward: str | None) -> None:
+    (task_id,) = desk.submit(spec("solo", schedule="0 0 1 1 *"))
+    task = msgspec.structs.replace(desk.reader(task_id).task(), reason=None, steward=steward)
+    found = explain_task(TaskPlacement(task, [], [], [])).reasons
+    assert found[0] == (NO_STEWARD if steward is None else f"it runs next at {task.next_run_at}")
+    assert found[-1] == f"it runs next at {task.next_run_at}"
 
 
 @pytest.mark.parametrize("limit", ["LARGE_ROW", "LARGEST_ROW"])

@@ -6,53 +6,43 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from collect_node.schema.tasks import Task
 from node.core import user_facts
 from node.problems import Refused
 from node.service import Host
-from node.services.tasks.control import Controls
-from node.services.tasks.read import TaskReads, why
-from node.services.tasks.submit import Submits
-from node.services.tasks.write import TaskWrites
-from state.facts import Wish
+from node.services.tasks.control import ControlOptions, ControlTask
+from node.services.tasks.read import TaskPlacement, explain_task
+from node.services.tasks.replicas import ReadTask
+from node.services.tasks.submit import CreateTasks
+from state.facts import CommandFact
 from tests.node.core.harness import Desk, member, run_all, settle, spec
 from tests.node.host import host_of
+from tests.node.services.tasks.test_replicas import serve_tasks
 from tests.node.wire import Wire
 
 MINE, OTHER = spec(), spec(priority=7)
-
-
-class Replica:
-    def __init__(self, host: Host) -> None:
-        writes = TaskWrites(host.driver, host.health.check_intake)
-        self.reads = TaskReads(host.core, host.driver.compactor)
-        self.submits, self.controls = Submits(self.reads, writes), Controls(self.reads, writes, host.registry)
-        host.rpc.serve({"stored": self.submits.stored})
 
 
 class Pair:
     """`id`: the task that was submitted last."""
 
     def __init__(self, desks: list[Desk], hosts: list[Host]) -> None:
-        self.desks, self.replicas = desks, [Replica(host) for host in hosts]
+        self.desks, self.replicas = desks, [serve_tasks(host).host.rpc for host in hosts]
         self.id = ""
 
-    def wishes(self, at: int) -> list[Wish]:
+    def wishes(self, at: int) -> list[CommandFact]:
         batch, place = self.desks[at].batch(self.id)
-        return batch.tasks[place].wishes
+        return batch.tasks[place].commands
 
     async def submit(self, at: int, raw: bytes, name: str | None, key: str = "k") -> Any:
         (part,) = user_facts.group([raw], tenant="t", key=key, region="local", name=name, slots=8)
         self.id = part.ids[0]
-        submission = msgspec.to_builtins(part, builtin_types=(bytes,))
-        arguments: dict[str, object] = {
-            "tenant": "t", "key": key, "origin": "ab"[at], "roots": {}, "durability": None, "force": False,
-            "submissions": [submission],
-        }  # fmt: skip
-        return await self.replicas[at].submits.submit(arguments)
+        call = CreateTasks(
+            submissions=[part], tenant="t", key=key, origin="ab"[at], roots={}, durability=None, force=False
+        )
+        return await self.replicas[at].call_here(call)
 
     async def submit_both(self, name: str | None) -> list[Any]:
         """Different tasks, one through each replica, at the same time."""
@@ -60,8 +50,7 @@ class Pair:
         return list(await asyncio.gather(*both, return_exceptions=True))
 
     async def read(self) -> list[Task]:
-        answers = [await replica.reads.task({"id": self.id}) for replica in self.replicas]
-        return [msgspec.convert(answer, Task) for answer in answers]
+        return [await replica.call_here(ReadTask(self.id)) for replica in self.replicas]
 
 
 @asynccontextmanager
@@ -86,7 +75,7 @@ async def test_one_of_two_conflicting_requests_is_refused(
 ) -> None:
     async with pair(tmp_path, connected=True) as both:
         won, lost = await both.submit_both(name)
-        assert won["created"]
+        assert won.created
         assert isinstance(lost, Refused)
         assert (lost.problem.status, lost.problem.type.rpartition(":")[2]) == (409, kind)
         assert [task.priority for task in await both.read()] == [5, 5]
@@ -97,8 +86,8 @@ async def test_an_accepted_request_that_lost_is_a_warning(tmp_path: Path, name: 
     """The replicas learn of each other's request after both clients were answered."""
     async with pair(tmp_path, connected=False) as both:
         answers = await both.submit_both(name)
-        assert [answer["created"] for answer in answers] == [True, True]
-        assert [answer["tasks"][0]["priority"] for answer in answers] == [5, 7]
+        assert [answer.created for answer in answers] == [True, True]
+        assert [answer.tasks[0].priority for answer in answers] == [5, 7]
         assert [task.warnings for task in await both.read()] == [[], []]
         settle(*both.desks)
         tasks = await both.read()
@@ -113,9 +102,8 @@ async def test_an_accepted_request_that_lost_is_a_warning(tmp_path: Path, name: 
         with pytest.raises(Refused) as caught:
             await both.submit(1, OTHER, name)
         assert caught.value.problem.status == 409, "the same request again is refused"
-        assert not (await both.submit(0, MINE, name))["created"]
-        needs = {"task": msgspec.to_builtins(tasks[0]), "nodes": [], "errors": [], "running": []}
-        assert tasks[0].warnings[0] in why(needs).reasons
+        assert not (await both.submit(0, MINE, name)).created
+        assert tasks[0].warnings[0] in explain_task(TaskPlacement(tasks[0], [], [], [])).reasons
 
 
 async def test_the_steward_goes_on_with_the_request_that_won(tmp_path: Path) -> None:
@@ -133,7 +121,7 @@ async def test_the_steward_goes_on_with_the_request_that_won(tmp_path: Path) -> 
 async def test_one_request_through_two_replicas_is_one_task(tmp_path: Path) -> None:
     async with pair(tmp_path, connected=False) as both:
         answers = await asyncio.gather(both.submit(0, MINE, None), both.submit(1, MINE, None))
-        assert [answer["created"] for answer in answers] == [True, True]
+        assert [answer.created for answer in answers] == [True, True]
         settle(*both.desks)
         assert [task.warnings for task in await both.read()] == [[], []]
 
@@ -143,8 +131,7 @@ async def test_a_resume_counts_on_a_replica_that_does_not_know_of_the_pause(tmp_
         await both.submit(0, MINE, None)
         settle(*both.desks)
         for at, action in ((0, "pause"), (1, "resume")):
-            arguments = {"id": both.id, "action": action, "key": action, "arguments": {}}
-            await both.replicas[at].controls.control(arguments)
+            await both.replicas[at].call_here(ControlTask(both.id, action, ControlOptions(), key=action))
         settle(*both.desks)
         assert [task.state == "paused" for task in await both.read()] == [False, False]
 
@@ -153,7 +140,7 @@ async def test_a_resume_counts_on_a_replica_that_does_not_know_of_the_pause(tmp_
 async def test_a_late_repetition_does_not_bring_a_deleted_task_back(tmp_path: Path, at: int) -> None:
     """A node that stood still sends it, for example."""
     async with pair(tmp_path, connected=True) as both:
-        assert (await both.submit(0, MINE, "weather"))["created"]
+        assert (await both.submit(0, MINE, "weather")).created
         both.desks[0].wish(both.id, "delete")
         settle(*both.desks)
         with pytest.raises(Refused, match="since been deleted") as caught:
@@ -166,11 +153,11 @@ async def test_nor_does_the_repetition_of_a_request_that_brought_it_back_before(
     async with pair(tmp_path, connected=True) as both:
         await both.submit(0, MINE, "weather")
         both.desks[0].wish(both.id, "delete")
-        assert (await both.submit(0, MINE, "weather", key="second"))["created"]
+        assert (await both.submit(0, MINE, "weather", key="second")).created
         both.desks[0].wish(both.id, "delete")
         with pytest.raises(Refused, match="since been deleted"):
             await both.submit(0, MINE, "weather", key="second")
-        assert (await both.submit(0, MINE, "weather", key="third"))["created"]
+        assert (await both.submit(0, MINE, "weather", key="third")).created
 
 
 @pytest.mark.parametrize("name", [None, "weather"])
@@ -184,8 +171,8 @@ async def test_a_repeated_request_counts_only_disks_that_have_the_task(
                 await both.submit(0, MINE, name)
         both.desks[0].durable = True
         both.desks[0].synced()
-        assert (await both.submit(0, MINE, name))["level"] == 1
+        assert (await both.submit(0, MINE, name)).level == 1
         settle(*both.desks)
         async with asyncio.timeout(60):  # a replica that is slow to answer does not count
-            while (await both.submit(0, MINE, name))["level"] < 2:
+            while (await both.submit(0, MINE, name)).level < 2:
                 pass

@@ -10,7 +10,7 @@ from redis import Redis
 
 from collect_node import Client, ProblemError
 from node.execution.trial import FIELDS, LONGEST, QUEUE, RECORDS, Sample
-from node.services.tasks.trial import AT_ONCE
+from node.services.tasks.preview import AT_ONCE
 from tests.node.running import RunningNode
 from tests.node.services.alerts.inbox import listening
 from tests.node.services.tenants.conftest import SMALL, copying, create

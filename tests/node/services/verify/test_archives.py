@@ -16,6 +16,7 @@ from node.runtime.calls import NoAnswer
 from node.runtime.handoff import decoded, encoded
 from node.services.verify.archives import ArchiveCheck
 from node.services.verify.verifier import Verifier
+from state.commands import Pause
 from state.snapshot import Kept
 from state.storage.archive import Rotten, Row, packed, unpacked
 from tests.node.core.harness import member
@@ -124,8 +125,8 @@ async def test_the_row_of_a_live_batch_is_sent_with_its_newest_facts(repair: Rep
     stored = repair.batches.get(slot, batch)
     assert stored is not None
     compactor.unarchive(slot, batch)
-    wish = user_facts.wish(
-        core.replicator.ledger(slot), batch, [0], "pause", writer=core.writer, key="w", now_ms=2, arguments={}
+    wish = user_facts.build_command_fact(
+        core.replicator.ledger(slot), batch, [0], Pause(), writer=core.writer, key="w", now_ms=2
     )
     assert await repair.node.driver.write(slot, [wish]) == 1
     sent = decoded(await repair.check.row({"slot": slot, "batch": batch}))

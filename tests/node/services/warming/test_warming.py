@@ -14,7 +14,7 @@ from node.services import warming as service
 from tests.node.core.harness import spec
 from tests.node.host import host_of
 from tests.node.running import local_config, ready
-from tests.node.services.tasks.test_router import node_of
+from tests.node.services.tasks.test_replicas import node_of
 from tests.node.transport.kit import until
 from tests.plugins.http_server import Api, serving
 

@@ -1,0 +1,411 @@
+"""Lists tasks over all slots. `TaskLists` asks each node once and merges the answers; `SlotSearch` gives them."""
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Sequence
+from fnmatch import fnmatchcase
+from typing import Annotated, Any, Literal, NamedTuple
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+from pyroaring import BitMap
+
+from collect_node.schema.tasks import (
+    TASK_STATES,
+    TERMINAL,
+    FailureGroup,
+    FailureSummary,
+    Task,
+    TaskPage,
+)
+from gossip.identity import NodeId
+from node.api.context import Caller
+from node.api.request import (
+    PageSize,
+    TenantFilter,
+)
+from node.api.response import (
+    JSON,
+    NDJSON,
+    json_answer,
+    list_answer,
+    wants_lines,
+)
+from node.api.route import get
+from node.api.signature import From, Param
+from node.calls import (
+    ListSortedTasks,
+    R,
+    SortedTasks,
+    TaskSearch,
+    handles,
+)
+from node.clock import wall_ms
+from node.core.machine import Core
+from node.core.task_view import FAILING, TaskReader
+from node.error_summary import common_part
+from node.problems import Refused, bad_parameter, refuse
+from node.runtime.calls import NoAnswer
+from node.runtime.compaction import Compactor
+from node.service import Host
+from node.services.tasks.replicas import (
+    CALL_TIMEOUT,
+    FindIdsByPrefix,
+    ListTasks,
+    Replicas,
+)
+from sharding.ids import TaskId, parse
+from sharding.slots import shown
+from state.entries import Batch
+from state.ledger import Ledger
+from state.storage.archive import Row
+
+MOST_SORTED = 2000
+"""Maximum tasks that one node reads for sorting: about a third of a second's work."""
+MOST_LOOKED = 5000
+"""Maximum tasks that one node examines to find them. Most may not match."""
+TURN = 200
+"""Tasks or batches in one turn of the loop, 8 ms at most."""
+MAX_FAILURES = 1000
+"""How many of the tasks that failed last are grouped by cause."""
+MAX_NAME_PATTERN = 256
+"""Characters. The time to compile a pattern grows with the square of its length."""
+
+SORT_VALUES: dict[str, Callable[[Task], Any]] = {
+    "name": lambda task: task.name or task.id,
+    "state": lambda task: task.state,
+    "priority": lambda task: task.priority,
+    "created": lambda task: task.created_at,
+    "updated": lambda task: task.updated_at,
+    "next": lambda task: task.next_run_at,
+    "records": lambda task: task.run and task.run.records.written,
+    "lag": lambda task: task.lag_s,
+    "progress": lambda task: task.run and task.run.progress,
+    "rate": lambda task: task.run and task.run.rate,
+}
+"""Sort key -> its value for a task. A minus before the key reverses the order."""
+SORT_ORDERS = [sign + key for key in SORT_VALUES for sign in ("", "-")]
+
+_States = Annotated[
+    str, Param(shape=Annotated[str, Meta(pattern="^({0})(,({0}))*$".format("|".join(TASK_STATES)))])
+]
+_RunEnd = Annotated[str | None, Param(shape=Literal["succeeded", "partial", "failed", "cancelled"])]
+_SortOrder = Annotated[
+    str | None, Param(shape=Annotated[str, Meta(pattern=f"^-?({'|'.join(SORT_VALUES)})$")])
+]
+PageCursor = Annotated[str | None, Param("`next` of the page before.")]
+
+
+class TaskFilter(NamedTuple):
+    """Selects tasks for a list, or for a change of many tasks."""
+
+    state: tuple[str, ...] = ()
+    tenant: str | None = None
+    name: str | None = None
+    last_run: str | None = None
+
+
+def _read_filter(
+    request: web.Request,
+    tenant: TenantFilter,
+    *,
+    state: _States = "",
+    name: str | None = None,
+    last_run: _RunEnd = None,
+) -> TaskFilter:
+    """Read the filter from the query.
+
+    Args:
+        request: The request, because `state` may be repeated in it.
+        tenant: The tenant of the token or of the query.
+        state: Task states, separated by commas.
+        name: The task name. `*` matches any text, as in `feed-*`. The name of a task with `sinks` finds all its tasks.
+        last_run: How the last run has ended, as in `failed`. This finds scheduled tasks too.
+
+    """
+    states = tuple(
+        word for text in request.query.getall("state", [state]) for word in text.split(",") if word
+    )
+    _check_states("state", states, TASK_STATES)
+    _check_states("last_run", [last_run] if last_run else [], sorted(TERMINAL))
+    if name and len(name) > MAX_NAME_PATTERN:
+        raise bad_parameter("name", f"is longer than {MAX_NAME_PATTERN} characters")
+    return TaskFilter(states, tenant, name, last_run)
+
+
+QueryFilter = Annotated[TaskFilter, From(_read_filter)]
+
+
+def _check_states(parameter: str, states: Iterable[str], known: Sequence[str]) -> None:
+    for state in states:
+        if state not in known:
+            raise bad_parameter(
+                parameter, f"unknown state {state[:64]!r}", value=state[:64], allowed=list(known)
+            )
+
+
+class TaskLists:
+    tag = "tasks"
+
+    def __init__(self, host: Host, replicas: Replicas) -> None:
+        self._core, self._rpc, self._replicas = host.core, host.rpc, replicas
+
+    @get(
+        "/v1/tasks",
+        role="viewer",
+        scope="tenant",
+        answers={200: TaskPage},
+        answer_media=(JSON, NDJSON),
+        problems=(503,),
+    )
+    async def list_tasks(
+        self, request: web.Request, selection: QueryFilter, *,
+        sort: _SortOrder = None, limit: PageSize = 100, cursor: PageCursor = None,
+    ) -> web.Response:  # fmt: skip
+        """List one page of the tasks that match. They are sorted by id, or by `sort`; a leading `-` reverses it."""
+        if sort is None:
+            page = await self.fetch_page(selection, limit=limit, cursor=cursor)
+        elif sort in SORT_ORDERS:
+            page = await self._fetch_sorted_page(selection, sort, limit=limit, cursor=cursor or "0")
+        else:
+            raise bad_parameter("sort", "is not a sort order", value=sort[:64], allowed=SORT_ORDERS)
+        if not wants_lines(request):
+            return json_answer(page)
+        answer = list_answer(request, page.items)
+        if page.next:
+            answer.headers["X-Collect-Next"] = page.next
+        return answer
+
+    @get("/v1/failures", role="viewer", scope="tenant", problems=(503,))
+    async def read_failures(self, caller: Caller) -> FailureSummary:
+        """Summarise why tasks failed: one group for each cause, from the 1000 tasks that failed last.
+
+        Scheduled tasks whose last run failed count too. Retry all tasks of a group when its cause is removed.
+        """
+        page = await self._fetch_sorted_page(
+            TaskFilter(("failed",), caller.tenant), "-updated", limit=MAX_FAILURES
+        )
+        by_cause: dict[str, list[Task]] = {}
+        for task in page.items:
+            by_cause.setdefault(common_part(_get_cause(task)), []).append(task)
+        ranked = sorted(by_cause.items(), key=lambda group: len(group[1]), reverse=True)
+        groups = [_group_failures(cause, tasks) for cause, tasks in ranked]
+        return FailureSummary(groups=groups, more=bool(page.next or page.unsorted))
+
+    async def fetch_page(self, selection: TaskFilter, *, limit: int, cursor: str | None = None) -> TaskPage:
+        """Fetch one page, sorted by id. The cursor is the id of the last task before the page."""
+        after = parse(cursor) if cursor else None
+        if cursor and after is None:
+            raise _refuse_cursor()
+        call = ListTasks(slots=[], limit=limit, after=after, **selection._asdict())
+        answers, missing = await self._search_mesh(call, first_slot=after.slot if after else 0)
+        tasks = sorted((task for answer in answers for task in answer), key=lambda task: parse(task.id) or ())
+        next_cursor = tasks[limit - 1].id if len(tasks) > limit else None
+        return TaskPage(items=tasks[:limit], next=next_cursor, partial=bool(missing), missing=missing)
+
+    async def _fetch_sorted_page(
+        self, selection: TaskFilter, sort: str, *, limit: int, cursor: str = "0"
+    ) -> TaskPage:
+        """Fetch one page in this order. The cursor is the number of tasks before the page."""
+        if not (cursor.isascii() and cursor.isdigit() and len(cursor) < 10):
+            raise _refuse_cursor()
+        end = int(cursor) + limit
+        answers, missing = await self._search_mesh(
+            ListSortedTasks(slots=[], limit=end, sort=sort, **selection._asdict())
+        )
+        tasks = sort_tasks([task for answer in answers for task in answer.tasks], sort)
+        return TaskPage(
+            items=tasks[int(cursor) : end],
+            next=str(end) if len(tasks) > end else None,
+            partial=bool(missing),
+            missing=missing,
+            unsorted=any(answer.more for answer in answers),
+        )
+
+    async def _search_mesh(self, search: TaskSearch[R], *, first_slot: int = 0) -> tuple[list[R], list[str]]:
+        """Return the nodes' answers for the slots from `first_slot` on, and the slots for which no node answered."""
+        self._replicas.require_caught_up()
+        by_node, missing = self._replicas.routes.by_node()
+
+        async def search_node(node: NodeId, slots: list[int]) -> R:
+            call = msgspec.structs.replace(search, slots=[slot for slot in slots if slot >= first_slot])
+            with contextlib.suppress(NoAnswer):
+                return await self._rpc.call(node, call, timeout=CALL_TIMEOUT)
+            held_here = [slot for slot in slots if self._core.replicates(slot)]
+            missing.extend(set(slots).difference(held_here))
+            return await self._rpc.call_here(msgspec.structs.replace(search, slots=held_here))
+
+        answers = await asyncio.gather(*(search_node(node, slots) for node, slots in sorted(by_node.items())))
+        return answers, [shown(slot, self._core.config.region) for slot in sorted(missing)]
+
+
+def _refuse_cursor() -> Refused:
+    return refuse(400, "cursor", "this cursor was not made by this mesh")
+
+
+def sort_tasks(tasks: list[Task], order: str) -> list[Task]:
+    """Sort tasks by one of `SORT_ORDERS`. Tasks without the value come last."""
+    value_of = SORT_VALUES[order.removeprefix("-")]
+    with_value = [task for task in tasks if value_of(task) is not None]
+    with_value.sort(key=lambda task: (value_of(task), task.id), reverse=order.startswith("-"))
+    return with_value + [task for task in tasks if value_of(task) is None]
+
+
+def _get_cause(task: Task) -> str:
+    return task.last_error or task.reason or "no reason is known"
+
+
+def _group_failures(common: str, tasks: list[Task]) -> FailureGroup:
+    times = sorted(task.updated_at for task in tasks)
+    return FailureGroup(
+        cause=common if len({_get_cause(task) for task in tasks}) > 1 else _get_cause(tasks[0]),
+        first_at=times[0],
+        last_at=times[-1],
+        tasks={task.id: task.name or task.id for task in tasks},
+    )
+
+
+class SlotSearch:
+    """Finds tasks in the slots that this node holds."""
+
+    def __init__(self, core: Core, compactor: Compactor) -> None:
+        self.core, self.compactor = core, compactor
+
+    @handles
+    async def list_by_id(self, call: ListTasks) -> list[Task]:
+        tasks, _ = await _take_tasks(
+            self._matching(call, call.after or (-1, "", -1)), call.limit + 1, math.inf
+        )
+        return tasks
+
+    @handles
+    async def _list_sorted(self, call: ListSortedTasks) -> SortedTasks:
+        tasks, more = await _take_tasks(self._matching(call, (-1, "", -1)), MOST_SORTED, MOST_LOOKED)
+        return SortedTasks(sort_tasks(tasks, call.sort)[: call.limit + 1], more)
+
+    def _matching(self, search: TaskSearch[Any], after: tuple[int, str, int]) -> Iterable[Task | None]:
+        """Yields None for each batch or non-matching task examined. Batches archived meanwhile are read from there."""
+        states, tenant, name, last_run = frozenset(search.state), search.tenant, search.name, search.last_run
+        for slot in sorted(search.slots):
+            if slot < after[0]:
+                continue
+            for batch, outline in self._batches(slot):
+                yield None
+                found, row = self.core.replicator.ledger(slot), outline
+                if row is None and batch not in found.batches:
+                    row = next(
+                        (one for one in self.compactor.batches.outlines(slot) if one.batch == batch), None
+                    )
+                    if row is None:
+                        continue
+                about = row or found.batches[batch]
+                if (tenant and about.tenant != tenant) or (name and not _is_called(about.name or "", name)):
+                    continue
+                if row is not None and states and not states.intersection(row.states):
+                    continue
+                if row is not None and (archived := self.compactor.read(slot, batch)) is not None:
+                    found = archived
+                if batch in found.batches:
+                    yield from self._in_batch(found, batch, states, after, last_run)
+
+    def _batches(self, slot: int) -> list[tuple[str, Row | None]]:
+        """The slot's batches by name; an archived batch comes with the outline of its row."""
+        archived = self.compactor.batches
+        rows = archived.outlines(slot) if slot in archived.archive.counts else []  # saves 4,096 queries
+        found: dict[str, Row | None] = {row.batch: row for row in rows}
+        ledger = self.core.replicator.ledgers.get(slot)
+        for batch, entry in ledger.batches.items() if ledger is not None else ():
+            if entry.parts or batch not in found:
+                found[batch] = None
+        return sorted(found.items())
+
+    def _in_batch(
+        self,
+        ledger: Ledger,
+        batch: str,
+        states: frozenset[str],
+        after: tuple[Any, ...],
+        last_run: str | None,
+    ) -> Iterable[Task | None]:
+        slot = ledger.slot
+        entry = ledger.batches[batch]
+        candidates = self._candidates(slot, batch, entry, states)
+        if last_run:
+            candidates &= BitMap(entry.tasks) | entry.done  # no other task has run
+        for index in candidates:
+            if (slot, batch, index) <= after:
+                continue
+            if batch not in ledger.batches and (archived := self.compactor.read(slot, batch)) is not None:
+                ledger = archived
+            if batch not in ledger.batches:
+                return
+            reader = TaskReader(self.core, TaskId(slot, batch, index), wall_ms(), ledger)
+            wanted = not reader.desired.deleted and (not states or _has_state(reader, states))
+            wanted = wanted and (not last_run or reader.last_run_state() == last_run)
+            yield reader.task() if wanted else None
+
+    def _candidates(self, slot: int, batch: str, entry: Batch, states: frozenset[str]) -> BitMap:
+        """The tasks that may be in one of the states. Tasks that have only a spec and an end are judged together,
+        without reading each.
+        """
+        if not states:
+            return BitMap(entry.present)
+        live = self.core.table.tasks
+        plain = entry.present - BitMap(entry.tasks)
+        left = plain - entry.done
+        found = entry.present & BitMap(entry.tasks)
+        if not states.isdisjoint(("pending", "scheduled")):
+            found |= left
+        elif live or "running" in states:
+            leased = BitMap().union(
+                *[BitMap(group.leased) for group in self.core.table.bulk.get((slot, batch), ())]
+            )
+            found |= left & (leased | BitMap(index for index in left if (slot, batch, index) in live))
+        for outcome in entry.outcomes:
+            if outcome.group.state in states:
+                found |= outcome.bits & plain
+        return found
+
+    @handles
+    async def _find_ids_by_prefix(self, call: FindIdsByPrefix) -> list[str]:
+        prefix, tenant = call.prefix, call.tenant
+        found = []
+        for slot in call.slots:
+            stem = f"{shown(slot)}-"
+            if not (stem.startswith(prefix) or prefix.startswith(stem)):
+                continue
+            for batch, _ in self._batches(slot):
+                if (stem + batch).startswith(prefix) or prefix.startswith(stem + batch):
+                    ledger = self.compactor.read(slot, batch) or self.core.replicator.ledger(slot)
+                    if tenant and ledger.batches[batch].tenant != tenant:
+                        continue
+                    ids = (f"{stem}{batch}{index:03x}" for index in ledger.batches[batch].present)
+                    found += [i for i in ids if i.startswith(prefix)][:3]
+        return found[:3]
+
+
+async def _take_tasks(
+    examined: Iterable[Task | None], max_tasks: int, max_examined: float
+) -> tuple[list[Task], bool]:
+    """Take the matching tasks until a limit is reached. Return them, and whether a limit stopped the search."""
+    tasks = []
+    for count, task in enumerate(examined, 1):
+        if count % TURN == 0:
+            await asyncio.sleep(0)  # yield to other work
+        if task is not None:
+            tasks.append(task)
+        if len(tasks) == max_tasks or count == max_examined:
+            return tasks, True
+    return tasks, False
+
+
+def _has_state(reader: TaskReader, states: frozenset[str]) -> bool:
+    """Check the state filter. "failed" also selects scheduled tasks whose last run failed."""
+    return reader.state()[0] in states or ("failed" in states and reader.counted_state() == FAILING)
+
+
+def _is_called(name: str, pattern: str) -> bool:
+    """A pattern also finds the tasks NAME.SINK by NAME."""
+    return fnmatchcase(name, pattern) or fnmatchcase(name.partition(".")[0], pattern)

@@ -1,0 +1,228 @@
+"""Finds the task that a request names, and decides which replica answers.
+
+A write goes to this node if it is a replica of the task's slot, else to the steward, else to the other replicas one
+after the other. A read goes to the steward, or to a copy in this region. If the first node does not know the task, all
+others are asked at once: a replica may have heard of it already.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Annotated, Any, NamedTuple
+
+from collect_node.schema.spec import MAX_SINKS
+from collect_node.schema.tasks import (
+    ProblemItem,
+    Task,
+)
+from node.api.request import (
+    PathId,
+    TenantFilter,
+)
+from node.api.signature import From
+from node.calls import (
+    Call,
+    R,
+    TaskSearch,
+)
+from node.core.machine import Core
+from node.problems import Refused, refuse
+from node.runtime.calls import NoAnswer, Routes, Rpc, at_once
+from node.runtime.health import NodeHealth
+from sharding.ids import TaskId, batch_name, parse
+from sharding.slots import region_of, shown, slot_in, slot_of, task_digest
+
+CALL_TIMEOUT = 3.0
+"""Seconds that a replica has to answer before the next one is asked."""
+READ_TIMEOUT = 0.8
+"""The timeout instead if this node can answer itself, though its answer may be a second older."""
+
+
+class ReadTask(Call[Task], name="task"):
+    """Any node -> a replica: read one task."""
+
+    id: str
+
+
+class CheckTenant(Call[None], name="belongs"):
+    """Any node -> a replica: refuse with 404 unless the task belongs to this tenant."""
+
+    id: str
+    tenant: str
+
+
+class ListTasks(TaskSearch[list[Task]], name="query", kw_only=True):
+    """Any node -> a replica: list the matching tasks by (slot, batch, index), from the task after `after`."""
+
+    after: tuple[int, str, int] | None = None
+
+
+class FindIdsByPrefix(Call[list[str]], name="resolve"):
+    """Any node -> all nodes: find up to three task ids in these slots that begin with the prefix."""
+
+    prefix: str
+    slots: list[int]
+    tenant: str | None = None
+
+
+class TaskRef(NamedTuple):
+    """`text`: an id, a unique prefix of one, or a name. With a `tenant`, other tenants' tasks count as missing."""
+
+    text: str
+    tenant: str | None = None
+
+
+def _read_task_ref(text: PathId, tenant: TenantFilter) -> TaskRef:
+    """Read which task the path names.
+
+    Args:
+        text: The task's id, a unique prefix of its id, or its name.
+
+    """
+    return TaskRef(text, tenant)
+
+
+PathTask = Annotated[TaskRef, From(_read_task_ref)]
+READ_TASK: dict[str, Any] = {"role": "viewer", "scope": "tenant", "problems": (404, 409, 503)}
+"""The options of a route that reads a `PathTask`."""
+
+
+class Replicas:
+    """`read` and `write` raise Refused: the replica's own, 404 if no replica knows the task, or 503 if some of them
+    did not answer.
+    """
+
+    def __init__(self, core: Core, rpc: Rpc, health: NodeHealth) -> None:
+        self._core, self._rpc, self._health = core, rpc, health
+        self.routes = Routes(core)
+
+    async def read(self, slot: int, call: Call[R], *, home_only: bool = False) -> R:
+        """Ask the first replica, then all others at once. `home_only`: a copy in this region cannot answer the call."""
+        nodes = self.routes.replicas(slot, near=not home_only)
+        timeout = READ_TIMEOUT if self._core.me in nodes else CALL_TIMEOUT
+        misses: list[NoAnswer | Refused] = []
+        for group in (nodes[:1], nodes[1:]):
+            async with at_once(*(self._rpc.call(node, call, timeout=timeout) for node in group)) as answers:
+                for answer in answers:
+                    try:
+                        return await answer
+                    except (NoAnswer, Refused) as error:
+                        _record_miss(misses, error)
+        raise self._explain_misses(slot, misses)
+
+    async def write(self, slot: int, call: Call[R]) -> R:
+        """Ask one replica after the other. This node comes first if it is one."""
+        nodes, me = self.routes.replicas(slot), self._core.me
+        if me in self._core.ownership.placement.owners(slot):
+            nodes = [me, *(node for node in nodes if node != me)]
+        misses: list[NoAnswer | Refused] = []
+        for node in nodes:
+            try:
+                return await self._rpc.call(node, call, timeout=CALL_TIMEOUT)
+            except (NoAnswer, Refused) as error:
+                _record_miss(misses, error)
+        raise self._explain_misses(slot, misses)
+
+    def _explain_misses(self, slot: int, misses: list[NoAnswer | Refused]) -> Refused:
+        """Build the refusal for a call that no replica has carried out."""
+        self.require_caught_up()
+        not_found = [miss for miss in misses if isinstance(miss, Refused)]
+        if not_found and self.routes.region_is_dead(slot):
+            detail = f"no node of region {region_of(slot)} can be reached, and its copy has no such task"
+        elif not_found and len(not_found) == len(misses):
+            return not_found[-1]
+        else:
+            which = "not every" if not_found else "no"
+            detail = f"{which} live replica of slot {shown(slot, self._core.config.region)} answered"
+        return refuse(503, "no-replica", detail, retry_after=1.0)
+
+    def require_caught_up(self) -> None:
+        """Raise Refused 503 if this node has just started: a task that it does not know may still exist."""
+        if not self._health.answers:
+            detail = "this node is comparing its state with its peers; ask another one"
+            raise refuse(503, "comparing", detail, retry_after=1.0)
+
+    async def read_about(
+        self, ref: TaskRef, build_call: Callable[[str], Call[R]], *, home_only: bool = False
+    ) -> R:
+        """Find the task, and ask a replica about it. `build_call` gets the task's id."""
+        task = await self.find_id(ref)
+        return await self.read(task.slot, build_call(str(task)), home_only=home_only)
+
+    async def find_id(self, ref: TaskRef) -> TaskId:
+        """Find the id of a task. Raises Refused 404, or 409 if `ref` stands for several tasks."""
+        if (task := parse(ref.text)) is not None:
+            if ref.tenant:
+                await self.read(task.slot, CheckTenant(str(task), ref.tenant))
+            return task
+        if (task := await self.find_named(ref.text, ref.tenant or "default")) is not None:
+            return task
+        if sinks := await self.find_sink_tasks(ref.text, ref.tenant or "default"):
+            message = f"task {ref.text} has several sinks; name one of its tasks"
+            errors = [ProblemItem(pointer="", message=message, allowed=list(sinks))]
+            raise refuse(409, "several-sinks", message, errors=errors)
+        return await self._find_by_prefix(*ref)
+
+    async def find_named(self, name: str, tenant: str) -> TaskId | None:
+        """Find the task with this name. All regions are asked at once, because each is far away. This node's region
+        takes precedence. Raises Refused if no region has the task and at least one could not answer.
+        """
+        digest = task_digest(tenant, name)
+        tasks = [TaskId(slot, batch_name(digest), 0) for slot in self._list_slots(digest)]
+        refusal: Refused | None = None
+        async with at_once(*(self.read(task.slot, ReadTask(str(task))) for task in tasks)) as answers:
+            for task, answer in zip(tasks, answers, strict=True):
+                try:
+                    await answer
+                except Refused as refused:
+                    if refused.problem.status != 404:
+                        refusal = refused
+                else:
+                    return task
+        if refusal is not None:
+            raise refusal
+        return None
+
+    async def find_sink_tasks(self, name: str, tenant: str) -> dict[str, str]:
+        """Find the tasks that were made for the `sinks` of this one: name -> region. They share its slot."""
+        slots = self._list_slots(task_digest(tenant, name))
+        answers = await asyncio.gather(
+            *(
+                self.read(slot, ListTasks(slots=[slot], tenant=tenant, name=name, limit=MAX_SINKS))
+                for slot in slots
+            )
+        )
+        regions = sorted((task.name or "", task.region) for tasks in answers for task in tasks)
+        return {sink: region for sink, region in regions if sink.startswith(f"{name}.")}
+
+    def _list_slots(self, digest: bytes) -> list[int]:
+        """List the slot of a name in each region, beginning with this node's region."""
+        slot = slot_of(digest, self._core.config.slots)
+        return [slot_in(region, slot) for region in (self._core.config.region, *self.routes.elsewhere())]
+
+    async def _find_by_prefix(self, prefix: str, tenant: str | None) -> TaskId:
+        if not any(prefix.startswith(f"{region}-") for region in self.routes.regions()):
+            raise refuse(
+                404, "not-found", f"there is no task {prefix!r}; give an id, the beginning of one, or a name"
+            )
+        by_node, _ = self.routes.by_node()
+        call = FindIdsByPrefix(prefix, [slot for slots in by_node.values() for slot in slots], tenant)
+        answers = await self._rpc.call_all(self._core.ownership.live(), call)
+        ids = sorted({task for answer in answers.values() for task in answer or ()})
+        if not ids:
+            raise refuse(404, "not-found", f"{prefix!r} is the beginning of no task")
+        if len(ids) > 1:
+            raise refuse(
+                409,
+                "ambiguous",
+                f"{prefix!r} is the beginning of more than one task ({', '.join(ids[:3])} …)",
+            )
+        task = parse(ids[0])
+        assert task is not None
+        return task
+
+
+def _record_miss(misses: list[NoAnswer | Refused], error: NoAnswer | Refused) -> None:
+    """Note that a replica is silent or lacks the task. Any other refusal is final, and is raised."""
+    if isinstance(error, Refused) and error.problem.status != 404:
+        raise error
+    misses.append(error)

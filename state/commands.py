@@ -1,0 +1,153 @@
+"""Defines the commands that change a task, such as pause, retry or replace.
+
+A command is stored in a `CommandFact` as its kind, its run and a map of its other fields. The fact keeps that form, so
+a replica passes on kinds and fields of later versions unchanged. Fields at their default are left out of the map.
+"""
+
+from typing import Any, ClassVar
+
+import msgspec
+
+from state.facts import CommandFact
+
+
+class Command(msgspec.Struct, frozen=True):
+    """`kind`: the name under which the command is stored."""
+
+    kind: ClassVar[str]
+
+
+class Pause(Command, frozen=True):
+    """`quarantine`: the reason, if the steward pauses the task because it keeps crashing its worker."""
+
+    kind = "pause"
+    quarantine: str = ""
+
+
+class Resume(Command, frozen=True):
+    kind = "resume"
+
+
+class Cancel(Command, frozen=True):
+    kind = "cancel"
+
+
+class Delete(Command, frozen=True):
+    kind = "delete"
+
+
+class Undelete(Command, frozen=True):
+    """With `cancelled_at`, the task is restored or moved back, and both fields say how it was before the deletion."""
+
+    kind = "undelete"
+    cancelled_at: int | None = None
+    paused: bool = False
+
+
+class SetPriority(Command, frozen=True):
+    """None goes back to the priority of the spec."""
+
+    kind = "priority"
+    priority: int | None
+
+
+class ChangeLimits(Command, frozen=True):
+    """Keys that are not named keep their values. None undoes all changes."""
+
+    kind = "limits"
+    limits: dict[str, Any] | None
+
+
+class ChangeRetryPolicy(Command, frozen=True):
+    """Keys that are not named keep their values. None undoes all changes."""
+
+    kind = "retry-policy"
+    retry: dict[str, Any] | None
+
+
+class ReplaceSpec(Command, frozen=True):
+    """`generation`: how much to add to the task's generation; above 0, the task starts over. `edited`: it does so
+    because the spec changed. `rescheduled`: the schedule has changed. `cursor`: where the next run continues.
+    """
+
+    kind = "replace"
+    spec: bytes
+    generation: int = 0
+    rescheduled: bool = False
+    edited: bool = False
+    cursor: Any = msgspec.UNSET
+
+
+class RunCommand(Command, frozen=True):
+    """A command about one run. A new run is named after the request's key, so a repeat starts no second run."""
+
+    run: str
+
+
+class StartRun(RunCommand, frozen=True):
+    """`force`: collect covered ranges again. `accept_sink`: continue with the sinks as they are. `refreshes`: the
+    generation that this full refresh begins.
+    """
+
+    kind = "run"
+    force: bool = False
+    accept_sink: bool = False
+    refreshes: int | None = None
+
+
+class RetryRun(RunCommand, frozen=True):
+    """`origin`: the run that the new run continues."""
+
+    kind = "retry"
+    origin: str = ""
+
+
+class ReplayLetters(RunCommand, frozen=True):
+    """`letters`: the `id` and the `record` of each dead letter."""
+
+    kind = "letters"
+    letters: list[dict[str, Any]]
+
+
+class AbandonRun(RunCommand, frozen=True):
+    """Cancels this run only, and leaves the schedule in force."""
+
+    kind = "abandon"
+
+
+class MarkNormal(RunCommand, frozen=True):
+    kind = "normal"
+
+
+class MarkUnusual(RunCommand, frozen=True):
+    kind = "unusual"
+
+
+COMMAND_TYPES = {
+    command_type.kind: command_type
+    for command_type in (*Command.__subclasses__(), *RunCommand.__subclasses__())
+    if command_type is not RunCommand
+}
+
+
+def encode_command(
+    command: Command, *, revision: int, at_ms: int, indices: list[int], by: str = ""
+) -> CommandFact:
+    """Build the fact that stores a command for the tasks with these indices."""
+    arguments = {
+        field.name: value
+        for field in msgspec.structs.fields(command)
+        if (value := getattr(command, field.name)) != field.default
+    }
+    run = arguments.pop("run", "")
+    return CommandFact(revision, command.kind, at_ms, indices, by, arguments, run)
+
+
+def decode_command(fact: CommandFact) -> Command | None:
+    """Read the command of a fact. Return None if its kind is from a later version, or its fields are malformed."""
+    try:
+        return msgspec.convert(
+            {**fact.arguments, "run": fact.run}, COMMAND_TYPES[fact.kind], builtin_types=(bytes,)
+        )
+    except (KeyError, msgspec.ValidationError):
+        return None
