@@ -1,29 +1,34 @@
-"""Plugins: sources read records, transforms change them, sinks write results.
+"""The built-in plugins: sources read records, transforms change them, and sinks store them.
 
-    option_decoding
-               decodes a plugin's options: all errors at once, secrets by name, JSON Schema
-    reference  describes options for people
-    registry   finds the installed plugins by kind and name
-    formats    reads dates and numbers that are not in the standard form
-    selection  chooses the records of a range or after a cursor, and counts the others
-    boundary   tracks the rows that the cursor of an incremental run cannot tell apart
-    net        decides which network addresses plugins may connect to
-    messages   reads a message of a queue as a record
-    steps      keeps the batches of a sink until the next commit
-    bench      a source of synthetic records, and a sink that stores nothing
-    bridges/   sources and sinks that run other programs: Singer, Airbyte, JSON lines
-    files/     sources and sinks for CSV, JSON, Parquet and other files
-    http/      a source for REST APIs, and a sink for webhooks
-    starter/   the template for `collect plugins new`
-    sql/       sources and a sink for MySQL, MariaDB, PostgreSQL and SQLite
-    transforms/  change records on their way from source to sink
-    web/       sources for web sites and feeds
+    bridges/     sources and sinks that run other programs: Singer, Airbyte, JSON lines
+    files/       sources and sinks for CSV, JSON, Parquet and text files, in folders, in buckets and at URLs
+    http/        a source for REST APIs, and a sink for webhooks
+    sql/         sources and a sink for MySQL, MariaDB, PostgreSQL and SQLite
+    web/         sources for web sites and feeds
     mongodb/, rabbitmq/, redis/
-               sources and sinks for these three systems
+                 sources and sinks for these three systems
+    transforms/  the transforms `fields` and `schema`
+    starter/     the template for `collect plugins new`
+    bench        a source of synthetic records, and a sink that stores nothing
 
-A run has three steps. The source plans it as shards. Each shard is collected in batches, and the sink commits
-the records of a batch together with the shard's position. When all shards are done, the sink publishes the run.
+The node uses these modules to find and configure any plugin:
 
-Everything here may import `collect_node.plugin`. Nothing here imports the node. One entry-point line in the package's
-metadata names each plugin.
+    registry         finds the installed plugins by kind and name
+    option_decoding  decodes a plugin's options, reports all errors at once, and resolves secrets
+    option_renames   translates renamed options between their old and their new spelling
+    reference        describes options for `collect plugins show` and for the documentation
+
+Several plugins share these:
+
+    selection  filters records by a range or a cursor, and counts those that it leaves out
+    boundary   tracks the rows that have the same value as the cursor of an incremental run
+    formats    parses dates and numbers that are not in the standard form
+    runs       decides which run replaces which when a sink publishes
+    positions  encodes and compares the positions that sinks store, and buffers batches until a commit
+    messages   reads a message of a queue as a record, and fills `{field}` in the key of a message
+    net        decides which network addresses plugins may connect to
+    masking    hides the values of secrets in text
+
+The contract that plugins implement is `collect_node.plugin`. Everything here may import it, and nothing here imports
+the node. One entry point in `pyproject.toml` names each plugin.
 """

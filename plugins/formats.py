@@ -177,7 +177,9 @@ def _instant(value: Any, *, pattern: re.Pattern[str]) -> SortKey | None:
 @functools.lru_cache(maxsize=4096)
 def _days(year: str, month: str, day: str) -> int | None:
     """Days since 1970-01-01. Two-digit years follow POSIX: 69 is 1969 and 68 is 2068."""
-    full = int(year) if len(year) == 4 else int(year) + (1900 if year >= "69" else 2000)
+    full = int(year)
+    if len(year) != 4:
+        full += 1900 if year >= "69" else 2000
     number = int(month) if month.isdigit() else _MONTHS.get(month[:3].lower(), 0)
     try:
         return date(full, number, int(day)).toordinal() - _FIRST_DAY
@@ -187,7 +189,9 @@ def _days(year: str, month: str, day: str) -> int | None:
 
 def _time(hour: str, minute: str, second: str, half: str, zone: str) -> int:
     """Seconds since midnight in UTC. Without an offset the time is in UTC."""
-    hours = int(hour) if not half else int(hour) % 12 + (12 if half in "pP" else 0)
+    hours = int(hour)
+    if half:
+        hours = hours % 12 + (12 if half in "pP" else 0)
     seconds = hours * 3600 + int(minute or 0) * 60 + int(second or 0)
     return seconds - _offset(zone) if zone else seconds
 

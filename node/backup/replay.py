@@ -7,7 +7,7 @@ import msgspec
 
 from node.backup import objects
 from node.backup.objects import Object, Unreadable
-from node.backup.stores import Store
+from node.backup.stores import BackupStore
 from node.clock import wall_ms
 from node.core import user_facts
 from node.core.history import History
@@ -34,7 +34,7 @@ class Replay:
     shared record -> when it last changed, and its records. `problems`: messages for the user.
     """
 
-    def __init__(self, store: Store, identities: Sequence[str], at_ms: int) -> None:
+    def __init__(self, store: BackupStore, identities: Sequence[str], at_ms: int) -> None:
         self._store, self._identities, self.at_ms = store, identities, at_ms
         self.batches: dict[tuple[int, str], dict[str, Kept]] = {}
         self.last: dict[str, Object] = {}
@@ -147,7 +147,7 @@ class Replay:
         return facts.values()
 
 
-def days_of(store: Store, mesh: str) -> list[str]:
+def days_of(store: BackupStore, mesh: str) -> list[str]:
     return list(filter(objects.DAY.fullmatch, store.folders(mesh)))
 
 

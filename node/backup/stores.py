@@ -1,115 +1,88 @@
-"""Stores a backup in a folder or in a bucket. An object is created once and never changed."""
+"""Stores a backup in a folder or in a bucket, through the stores of the file sinks. An object never changes."""
 
 import contextlib
-import os
 import re
-import shutil
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
-from typing import Protocol
 
-from state.storage.durable import replace_file, sync_folder
-
-
-class Store(Protocol):
-    """The parts of a name are separated by `/`. Methods block, and raise OSError."""
-
-    def create(self, name: str, data: bytes) -> None:
-        """Durable on return. An object that exists stays as it is."""
-
-    def read(self, name: str) -> bytes: ...
-    def names(self, folder: str) -> list[str]:
-        """The full names of all objects below a folder."""
-
-    def folders(self, folder: str) -> list[str]:
-        """The names of the folders directly in a folder, sorted."""
-
-    def expire(self, folder: str) -> None:
-        """The objects below this folder are no longer needed."""
+from collect_node.plugin.tree import Tree
+from plugins.files.stores.bucket import Bucket
+from plugins.files.stores.bucket_store import BucketStore
+from plugins.files.stores.store import FolderStore
 
 
-def open_store(url: str) -> Store:
-    """Raises OSError."""
-    return BucketStore(url) if "://" in url else FolderStore(Path(url))
+class BackupStore:
+    """The objects of a backup. The parts of a name are separated by `/`. Methods block, and raise OSError."""
 
-
-class FolderStore:
-    def __init__(self, top: Path) -> None:
-        self._top = top
+    def __init__(self, url: str) -> None:
+        self._top = Path(url)
+        self._bucket = BucketStore(_BackupBucket(url)) if "://" in url else None
 
     def create(self, name: str, data: bytes) -> None:
-        path = self._top / name
-        if not self._top.is_dir():
-            raise OSError(f"there is no folder {self._top}; create it, or mount it")
-        for inner in reversed(Path(name).parents[:-1]):
-            with contextlib.suppress(FileExistsError):
-                (self._top / inner).mkdir()
-                sync_folder(self._top / inner.parent)
-        if not path.exists():  # only one process knows the name
-            replace_file(path, data)
+        """Store an object durably. An object that exists stays as it is."""
+        if self._bucket is not None:
+            self._bucket.put_if_absent(name, data)
+        elif not (folder := self._open_folder()).has(name):  # only one process knows the name
+            folder.make_folder(name.rpartition("/")[0])
+            folder.replace(name, data)
 
     def read(self, name: str) -> bytes:
-        return (self._top / name).read_bytes()
+        if (data := (self._bucket or self._open_folder()).read(name)) is None:
+            raise FileNotFoundError(f"{name} is missing")
+        return data
 
     def names(self, folder: str) -> list[str]:
+        """List the full names of all objects below a folder."""
+        if self._bucket is not None:
+            return list(self._bucket.list_tree(folder))
         return [
             str(path.relative_to(self._top)) for path in (self._top / folder).rglob("*") if path.is_file()
         ]
 
     def folders(self, folder: str) -> list[str]:
-        with os.scandir(self._top / folder) as entries:
-            return sorted(entry.name for entry in entries if entry.is_dir())
+        """List the names of the folders directly in a folder, sorted."""
+        return (self._bucket or self._open_folder()).folders(folder)
 
     def expire(self, folder: str) -> None:
-        shutil.rmtree(self._top / folder, ignore_errors=True)  # other nodes do the same
+        """Delete a folder. A bucket is left to its lifecycle rules, so that a node needs no permission to delete."""
+        if self._bucket is None:
+            with contextlib.suppress(OSError):  # other nodes do the same
+                self._open_folder().remove_folder(folder)
+
+    def _open_folder(self) -> FolderStore:
+        """Open the folder for one operation, because it may be mounted again at any time."""
+        if not self._top.is_dir():
+            raise OSError(f"there is no folder {self._top}; create it, or mount it")
+        return FolderStore(Tree(self._top), "", mode=0o600)
 
 
-class BucketStore:
-    """The endpoint and the keys come from the usual environment variables, such as AWS_ACCESS_KEY_ID."""
+class _BackupBucket(Bucket):
+    """A bucket whose endpoint and keys come from the usual environment variables, such as AWS_ACCESS_KEY_ID."""
 
     def __init__(self, url: str) -> None:
         try:
             from obstore.store import S3Store
         except ImportError:
             raise OSError("a bucket needs the extra s3: pip install 'collect-node[s3]'") from None
-        with _as_os_errors():
-            self._store = S3Store.from_url(
+        self.path = ""  # the store adds the prefix in the URL itself
+        with self.errors():
+            self.store = S3Store.from_url(
                 url,
                 client_options={"allow_http": True, "timeout": timedelta(seconds=30)},
                 retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=10)},
             )
 
-    def create(self, name: str, data: bytes) -> None:
-        from obstore.exceptions import AlreadyExistsError
+    @contextlib.contextmanager
+    def errors(self) -> Iterator[None]:
+        """Turn the errors of the store into OSErrors that name the remedy, except AlreadyExistsError."""
+        from obstore.exceptions import AlreadyExistsError, BaseError
 
-        with _as_os_errors(), contextlib.suppress(AlreadyExistsError):
-            self._store.put(name, data, mode="create")
-
-    def read(self, name: str) -> bytes:
-        with _as_os_errors():
-            return bytes(self._store.get(name).bytes())
-
-    def names(self, folder: str) -> list[str]:
-        with _as_os_errors():
-            return [meta["path"] for page in self._store.list(folder, chunk_size=1000) for meta in page]
-
-    def folders(self, folder: str) -> list[str]:
-        with _as_os_errors():
-            found = self._store.list_with_delimiter(folder)["common_prefixes"]
-        return sorted(name.rpartition("/")[2] for name in found)
-
-    def expire(self, folder: str) -> None:
-        """Left to the bucket's lifecycle rules, so that a node needs no permission to delete."""
-
-
-@contextlib.contextmanager
-def _as_os_errors() -> Iterator[None]:
-    from obstore.exceptions import BaseError
-
-    try:
-        yield
-    except (BaseError, OSError, ValueError) as error:
-        said = re.search(r"<Message>([^<]+)", str(error))
-        remedy = "check the name of the bucket, AWS_ENDPOINT_URL, AWS_REGION and the access key"
-        raise OSError(f"{said[1] if said else str(error).splitlines()[0]}; {remedy}") from None
+        try:
+            yield
+        except AlreadyExistsError:
+            raise
+        except (BaseError, OSError, ValueError) as error:
+            message = re.search(r"<Message>([^<]+)", str(error))
+            remedy = "check the name of the bucket, AWS_ENDPOINT_URL, AWS_REGION and the access key"
+            raise OSError(f"{message[1] if message else str(error).splitlines()[0]}; {remedy}") from None

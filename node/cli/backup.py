@@ -31,7 +31,7 @@ from node.clock import wall_ms
 
 if TYPE_CHECKING:
     from node.backup.replay import Replay
-    from node.backup.stores import Store
+    from node.backup.stores import BackupStore
 
 DIFFERS = "the mesh has or had another task of this name; --prefix restores it under a new name"
 OVERTAKEN = (
@@ -215,10 +215,10 @@ def _time(text: str | None) -> int:
 
 def _read(url: str, mesh: str | None, identities: list[str], at_ms: int) -> "Replay":
     from node.backup.replay import Replay
-    from node.backup.stores import open_store
+    from node.backup.stores import BackupStore
 
     try:
-        store = open_store(url)
+        store = BackupStore(url)
         replay = Replay(store, identities, at_ms)
         replay.read_mesh(_mesh(store, url, mesh))
     except OSError as error:
@@ -237,7 +237,7 @@ def _latest(replay: "Replay", url: str) -> "Replay":
         raise Failure(f"{url} cannot be read: {error.strerror or error}") from None
 
 
-def _mesh(store: "Store", url: str, wanted: str | None) -> str:
+def _mesh(store: "BackupStore", url: str, wanted: str | None) -> str:
     from node.backup.replay import days_of
 
     meshes = {mesh: days for mesh in store.folders("") if mesh.isalnum() and (days := days_of(store, mesh))}

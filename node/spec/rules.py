@@ -76,7 +76,8 @@ def _check_voters(spec: TaskSpec, context: SpecContext, problems: Problems) -> N
     if voters >= PAUSE_NEEDS:
         return
     several = len(context.voters_in) > 1
-    where = f"region {pin}" if pin is not None else "this region" if several else "this mesh"
+    here = "this region" if several else "this mesh"
+    where = here if pin is None else f"region {pin}"
     elsewhere = f", pin it to a region that has {PAUSE_NEEDS}" if several else ""
     problems.add(
         "/on_partition",

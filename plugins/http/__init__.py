@@ -21,7 +21,7 @@ Below them:
     selection   leaves out records that the run did not ask for
     cached      keeps answers, and asks only whether they have changed
     fetch       one HTTP exchange, with redirects and size limits
-    session     the pooled HTTP session of a process
+    session     the pooled HTTP session of a process, and the limits on requests
     connector   resolves names and opens sockets under the `[network]` rules
 
 The pages of an API depend on each other, so a run is one shard. A range run has one shard for each part of the range. A

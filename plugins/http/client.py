@@ -9,7 +9,7 @@ from collect_node.plugin import Permanent, PluginContext
 from plugins.http import cached
 from plugins.http.echo import EchoFilter
 from plugins.http.fetch import Answer, Request, fetch, limit_size
-from plugins.http.permit import permitted
+from plugins.http.session import permitted
 from plugins.http.sign_in import Auth, Grant, session_of
 from plugins.masking import mask_text
 

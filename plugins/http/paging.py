@@ -181,14 +181,15 @@ class Paging:
         if sign is None:
             return
         path = self._next.path if self._next is not None else ""
+        lacking = repr(path) if first else f"new {path!r}"
+        problem = (
+            f"it has no {lacking}; correct next"
+            if path
+            else "not where; set next, or place {page} or {offset}"
+        )
+        alternative = '. If the first page is enough, set next = ""' if first else ""
         raise Permanent(
-            f"{answer.request}: the response says that there is more ({sign}), but "
-            + (
-                f"it has no {'' if first else 'new '}{path!r}; correct next"
-                if path
-                else "not where; set next, or place {page} or {offset}"
-            )
-            + ('. If the first page is enough, set next = ""' if first else ""),
+            f"{answer.request}: the response says that there is more ({sign}), but {problem}{alternative}",
             code="paging",
         )
 

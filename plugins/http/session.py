@@ -1,10 +1,15 @@
-"""The pooled HTTP sessions that all plugins of a process share.
+"""The pooled HTTP sessions that all plugins of a process share, and the permit that each request waits for.
 
 aiohttp is loaded on first use, because most worker processes never need it.
 """
 
+import contextlib
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
+from collect_node.plugin import PluginContext, Retryable
+from collect_node.plugin.context import Permit
 from plugins.net import NetworkRules
 
 if TYPE_CHECKING:
@@ -14,6 +19,7 @@ MAX_REDIRECTS = 5
 """Redirects followed for each request. A session cannot store this limit, so plugins apply it."""
 
 CONNECTIONS_PER_HOST = 16
+OVERLOADED = frozenset({408, 429, 502, 503, 504})
 
 
 class Web:
@@ -37,3 +43,30 @@ class Web:
     async def close(self) -> None:
         while self._sessions:
             await self._sessions.popitem()[1].close()
+
+
+@contextlib.asynccontextmanager
+async def permitted(
+    context: PluginContext, pause: Callable[[], Awaitable[None]] | None = None
+) -> AsyncIterator[Callable[[int], None]]:
+    """Wait until the limits of the task allow one request. Call the yielded function with the status of the response.
+
+    `pause`: a last wait before the request.
+    """
+
+    def answered(status: int) -> None:
+        if status < 300 or status == 304 or status in OVERLOADED:  # a quick 404 says nothing about the load
+            permit.outcome = time.monotonic() - sent, status in OVERLOADED
+
+    if context.permit is None:
+        await context.budget.take(1)
+    async with context.permit() if context.permit else contextlib.nullcontext(Permit()) as permit:
+        if pause is not None:
+            await pause()
+        sent = time.monotonic()
+        try:
+            yield answered
+        except Retryable as error:
+            if error.code in ("timeout", "connection"):
+                permit.outcome = time.monotonic() - sent, True
+            raise

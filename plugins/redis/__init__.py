@@ -1,7 +1,6 @@
 """Redis as source and sink.
 
-    connection   the options that all Redis plugins share; connects, and explains errors
-    values       what Redis stores as JSON values, and back
+    connection   the options that all Redis plugins share; connects, explains errors, and converts values
     keys         reads keys by pattern
     streams      reads the entries of a stream
     lists        takes the elements of a list, as from a queue

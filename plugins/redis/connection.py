@@ -1,6 +1,10 @@
-"""Connects to Redis, and turns the driver's errors into errors that tell a user what to do."""
+"""What the Redis plugins share: they connect, explain the driver's errors, and convert values.
+
+Redis stores bytes. A record gets them as text if they are UTF-8, and otherwise as Base64 text.
+"""
 
 import asyncio
+import base64
 import contextlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any
@@ -11,10 +15,12 @@ from collect_node.plugin import (
     Permanent,
     PluginContext,
     PluginOptions,
+    Record,
     Retryable,
     Source,
     Stream,
 )
+from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import Secret, about, check_driver_url
 from plugins.net import address_of, certificate_error
 
@@ -163,3 +169,23 @@ def _explain(error: Exception, options: RedisOptions) -> CollectError:
         case errors.BusyLoadingError() | errors.ReadOnlyError() | errors.OutOfMemoryError():
             return Retryable(f"{server}: {error}", code="busy")
     return Permanent(f"{server}: {error}", code="refused")
+
+
+def text(value: bytes) -> str:
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return base64.b64encode(value).decode()
+
+
+def texts(fields: dict[bytes, bytes]) -> dict[str, Any]:
+    return {text(name): text(value) for name, value in fields.items()}
+
+
+def packed(record: Record) -> dict[str, str | bytes]:
+    """The fields of a record as Redis stores them. Fields that are null are left out. Lists and objects become JSON."""
+    return {
+        name: value if isinstance(value, str) else to_json(value)
+        for name, value in record.items()
+        if value is not None
+    }

@@ -12,8 +12,7 @@ import msgspec
 from collect_node.plugin import Batch, CollectContext, Dropped, Effect, Record, Rejected, Stream
 from collect_node.plugin.options import about
 from plugins.messages import read
-from plugins.redis.connection import RedisBaseSource, RedisOptions, explained
-from plugins.redis.values import text, texts
+from plugins.redis.connection import RedisBaseSource, RedisOptions, explained, text, texts
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from collect_node.plugin import Batch, CollectContext, PluginContext, Position, Rejected, Stream
 from collect_node.plugin.options import Idle, about
 from plugins.messages import Format, read
-from plugins.redis.connection import Cancellation, RedisBaseSource, RedisOptions, explained
-from plugins.redis.values import text
+from plugins.redis.connection import Cancellation, RedisBaseSource, RedisOptions, explained, text
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis

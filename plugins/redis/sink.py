@@ -33,8 +33,7 @@ from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.messages import PLACEHOLDER, fill_key
 from plugins.positions import Step, Steps, encode_position, is_same_position
-from plugins.redis.connection import Connection, RedisOptions, explained
-from plugins.redis.values import packed, text, texts
+from plugins.redis.connection import Connection, RedisOptions, explained, packed, text, texts
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis

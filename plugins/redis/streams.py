@@ -12,8 +12,7 @@ import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Stream
 from collect_node.plugin.options import Idle, about, formerly
-from plugins.redis.connection import Cancellation, RedisBaseSource, RedisOptions, explained
-from plugins.redis.values import text, texts
+from plugins.redis.connection import Cancellation, RedisBaseSource, RedisOptions, explained, text, texts
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -62,7 +61,8 @@ class RedisStream(RedisBaseSource):
             redis = await self._connection.redis()
             last, count = await self._ends(redis)
             removed = last.number - count
-            place = _Place(*known) if known else _Place("0-0", removed) if options.initial_snapshot else last
+            start = _Place("0-0", removed) if options.initial_snapshot else last
+            place = _Place(*known) if known else start
             if known is None or removed > place.number:
                 lost = [
                     Dropped(

@@ -175,7 +175,9 @@ class Fitter:
                 f"CREATE TABLE IF NOT EXISTS {place} AS SELECT {listed}, {text} FROM {self.place(of)} LIMIT 0"
             )
             index = f"CREATE UNIQUE INDEX {self._db.quoted(f'{name}_key')} ON {place} ({listed})"
-            return [create, index] if table is None else [] if table.indexes else [index]
+            if table is None:
+                return [create, index]
+            return [] if table.indexes else [index]
 
         return await self._changed(name, changes)
 

@@ -44,10 +44,10 @@ from plugins.runs import Publication, decide_publication
 from plugins.sql.columns import Fitter
 from plugins.sql.connection import SqlOptions, connected, paths
 from plugins.sql.database import KIND, KINDS, Database
-from plugins.sql.erasing import erase
 from plugins.sql.ownership import Ownership
 from plugins.sql.publish import Publisher
 from plugins.sql.state import HELD, POSITIONS, SHOWN, TARGETS, State, Stored
+from plugins.sql.transfer import erase
 from plugins.sql.url import load_dialects
 from plugins.sql.verify import Verifier
 from plugins.sql.writer import OnDelete, Pending, Refusal, Writer

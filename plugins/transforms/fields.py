@@ -24,10 +24,7 @@ from collect_node.plugin.options import (
 )
 from plugins import formats
 from plugins.files.reading.casts import Type
-from plugins.transforms.conditions import condition
-from plugins.transforms.conversions import KINDS, conversion
-from plugins.transforms.flattening import flat
-from plugins.transforms.masks import Mask, mask
+from plugins.transforms.operations import KINDS, Mask, condition, conversion, flat, mask
 
 Change = Callable[[Sequence[Any]], Sequence[Any]]
 """The new values of a column. A ValueError stands for a value that cannot be changed."""

@@ -7,7 +7,6 @@
     losses    compares a crawl with the last published one, so that a partial crawl never replaces it
     visitor   requests pages politely: robots.txt, delays, validators
     page      takes fields and links out of a page or a sitemap
-    charset   finds the character encoding of a page
     feed      RSS and Atom
 
 Each site is one shard, and a shard follows no link to another site. So no two nodes visit the same page, and they need

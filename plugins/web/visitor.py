@@ -20,7 +20,7 @@ from plugins.http.cached import validators
 from plugins.http.client import Client
 from plugins.http.echo import EchoFilter
 from plugins.http.fetch import REDIRECTS, Request, explained, limit_size, read_body
-from plugins.http.permit import permitted
+from plugins.http.session import permitted
 from plugins.masking import mask_text
 from plugins.web.options import CrawlOptions
 from plugins.web.page import Page, read_html, read_sitemap, restrict, rules_for

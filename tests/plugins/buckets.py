@@ -2,7 +2,7 @@
 
 import pytest
 
-from plugins.files.stores.bucket import S3
+from plugins.files.stores.bucket import S3, Bucket
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.writing.commits import COMMITS
 from tests.servers import open_bucket
@@ -21,7 +21,7 @@ class Files:
         self._objects.put(path, data)
 
     def store(self, folder: str) -> BucketStore:
-        return BucketStore(f"s3://files/{folder}", self.access, COMMITS)
+        return BucketStore(Bucket(f"s3://files/{folder}", self.access, ""), COMMITS)
 
 
 @pytest.fixture

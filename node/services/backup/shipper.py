@@ -14,7 +14,7 @@ from collect_node.schema.backup import DrillResult
 from node.backup import objects
 from node.backup.objects import Entry, Object
 from node.backup.replay import Replay, days_of
-from node.backup.stores import Store, open_store
+from node.backup.stores import BackupStore
 from node.clock import boottime, wall_ms
 from node.core.task_view import instant
 from node.service import Host
@@ -70,8 +70,8 @@ class Shipper:
         self._series, self._safe = Series(self._host.mesh_id, self._host.config.node.name, wall_ms()), safe
 
     @cached_property
-    def _store(self) -> Store:
-        return open_store(self._config.url)
+    def _store(self) -> BackupStore:
+        return BackupStore(self._config.url)
 
     @property
     def lag(self) -> float:

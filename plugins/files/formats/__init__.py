@@ -1,0 +1,12 @@
+"""The file plugins. Each parses or encodes one format, and leaves the rest to `reading` and `writing`.
+
+csv             the source and the sink for CSV
+csv_dialect     the options of the source, and the detection of the delimiter and the header
+csv_reader      parses the records of a CSV file
+json            the source for JSON documents
+jsonl           the source and the sink for JSON Lines
+text            the source for lines of text, such as logs
+line_source     the base class of the sources that have one record in each line
+parquet         the source and the sink for Parquet
+parquet_values  converts the columns of a Parquet file to JSON values
+"""

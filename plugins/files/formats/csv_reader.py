@@ -6,22 +6,33 @@ follows it, the first line of the record becomes a dead letter. The reader conti
 
 import contextlib
 import csv
+import functools
 import io
 import itertools
 import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+import msgspec
+
 from collect_node.plugin import Permanent, Record, Rejected, ordering
-from plugins.files.formats import content, csv_dialect
+from plugins.files.formats import csv_dialect
 from plugins.files.formats.csv_dialect import CsvOptions
-from plugins.files.formats.rows import records_of
 from plugins.files.reading.casts import DOMAINS, Cast, cast
-from plugins.files.reading.lines import BOM, Text, blocks, last_lines, line_end_of, read_some, without_last
+from plugins.files.reading.lines import (
+    BOM,
+    Text,
+    blocks,
+    check_format,
+    last_lines,
+    line_end_of,
+    read_some,
+    without_last,
+)
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import SAMPLE, Choose, Chunk, Reader
 from plugins.files.stores.charset import recoded
-from plugins.files.stores.partitions import parse_folders
+from plugins.files.writing.partitions import parse_folders
 from plugins.selection import check_field, layout_of
 
 WIDEST = 1 << 24
@@ -38,6 +49,8 @@ _FAULTS = {
     "larger than field limit": f"a field has more than {WIDEST:,} characters; perhaps a quote is never closed",
     "new-line character": "a carriage return stands within a field without quotes",
 }
+WIDEST = 1000
+"""Columns. The type for a wider row takes too long to make."""
 
 
 class CsvReader(Reader):
@@ -100,7 +113,7 @@ class CsvReader(Reader):
             self._stream, encoding = recoded(self._stream, encoding)
             self._life.callback(self._stream.close)
         head = read_some(self._stream, self._name, size=csv_dialect.HEAD)
-        content.refuse(head.removeprefix(BOM), self._name, "CSV")
+        check_format(head.removeprefix(BOM), self._name, "CSV")
         self._encoding, self.line_end = encoding, line_end_of(head)
         source = blocks(self._stream, self._name, end=self.line_end, first=head)
         if self._options.skip_footer and not self._unit.plain:
@@ -304,10 +317,7 @@ class CsvReader(Reader):
             if len(good) < len(before):
                 chunk.dropped += selection.left_out([row[index] for row in before if not keep(row[index])])
         if nulls := self._dialect.nulls:
-            good = [
-                row if nulls.isdisjoint(row) else [None if value in nulls else value for value in row]
-                for row in good
-            ]
+            good = [row if nulls.isdisjoint(row) else _replace_nulls(row, nulls) for row in good]
         if self._casts:
             good = self._typed(good, chunk)
         chunk.records += records_of(columns, good, structs=self.structs)
@@ -369,3 +379,28 @@ class CsvReader(Reader):
 def _readable(text: str) -> str:
     """The text with a replacement character for bytes that did not decode."""
     return _UNDECODED.sub("\ufffd", text)
+
+
+def _replace_nulls(row: Sequence[Any], nulls: frozenset[str]) -> list[Any]:
+    return [None if value in nulls else value for value in row]
+
+
+def records_of(columns: Sequence[str], rows: Iterable[Sequence[Any]], *, structs: bool) -> Iterable[Any]:
+    """Turn rows into records. Each row must have a value for each column.
+
+    `structs`: return structs, which give the same JSON as dicts in two thirds of the time; see `CollectContext`.
+    """
+    kind = _struct(tuple(columns)) if structs and len(columns) <= WIDEST else None
+    if kind is None:
+        return [dict(zip(columns, row)) for row in rows]  # noqa: B905 -- a check would cost a fifth more
+    return itertools.starmap(kind, rows)
+
+
+@functools.lru_cache(maxsize=16)
+def _struct(columns: tuple[str, ...]) -> type[msgspec.Struct] | None:
+    """None if a struct cannot have these names, such as a name with a quote."""
+    names = {f"c{index}": name for index, name in enumerate(columns)}
+    try:
+        return msgspec.defstruct("Row", list(names), rename=names, gc=False)
+    except ValueError:
+        return None

@@ -18,8 +18,7 @@ from collect_node.plugin import Permanent, Rejected
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
 from collect_node.plugin.ordering import get_column
-from plugins.files.formats import content
-from plugins.files.reading.lines import BOM, LONGEST, read_some
+from plugins.files.reading.lines import BOM, LONGEST, check_format, read_some
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import AT_ONCE, SAMPLE, Choose, Chunk, FileOptions, FileSource, Reader
 from plugins.files.stores.charset import UTF8, recoded
@@ -245,7 +244,7 @@ class JsonReader(Reader):
         stream, encoding = recoded(life.enter_context(self._segment.unit.open()), self._options.encoding)
         life.callback(stream.close)
         head = read_some(stream, self._name, size=1 << 12)
-        content.refuse(head.removeprefix(BOM), self._name, "JSON")
+        check_format(head.removeprefix(BOM), self._name, "JSON")
         document = Document(stream, self._name, "utf-8-sig" if encoding == UTF8 else encoding, head)
         path = list(filter(None, self._options.records.split(".")))
         return document, _all(document, path, self._name)

@@ -6,10 +6,10 @@ from typing import IO, Any
 
 from collect_node.plugin import Permanent, Record, Rejected
 from collect_node.plugin.ordering import get_column
-from plugins.files.formats import content
 from plugins.files.reading.lines import (
     BOM,
     blocks,
+    check_format,
     cuts,
     line_cuts,
     line_end_of,
@@ -49,7 +49,7 @@ class LineReader(Reader):
                 stream, self.encoding = recoded(stream, self.encoding)
                 self._life.callback(stream.close)
             head = read_some(stream, self._name, size=_HEAD)
-            content.refuse(head.removeprefix(BOM), self._name, self.format_name)
+            check_format(head.removeprefix(BOM), self._name, self.format_name)
             self.line_end = line_end_of(head)
             if choose is not None:
                 self.selection = choose(lambda field: self._values(head, field))

@@ -1,0 +1,8 @@
+"""What all file sources share.
+
+source      the base class: plans the shards of a run, and reads each one from a position
+shards      describes in a plan which parts of which files a shard reads
+seen_files  remembers what earlier runs have read, so that an incremental run reads only new data
+lines       reads whole lines with their exact byte offsets, and refuses files of another format
+casts       converts text to numbers, dates and other types
+"""

@@ -2,12 +2,15 @@
 
 Lines end with LF; a CR before it belongs to the line. In old files from a Mac they end with CR alone. Only the last
 line of a stream may lack its end. Memory is bounded by one block and the longest line.
+
+`check_format` recognises a file of another format by its first bytes, so that it is refused and not read as text.
 """
 
 import codecs
 import collections
 import io
 import itertools
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import IO
 
@@ -23,6 +26,18 @@ QUIET = 60.0
 """Seconds without a change after which a last line without a line end counts as complete."""
 
 BOM = b"\xef\xbb\xbf"
+_PAGE = re.compile(rb"\s*<(?:!doctype|html|head|body|\?xml|!--)", re.IGNORECASE)
+_OBJECT = re.compile(rb'\s*\{\s*"[^"]*"\s*:')
+_ARRAY = re.compile(rb"\s*\[\s*(?:[\{\[\]]|$)")
+_BINARY = {
+    b"PAR1": 'a Parquet file; use plugin = "parquet"',
+    b"SQLite format 3\0": 'an SQLite database; use plugin = "sql"',
+    b"%PDF": "a PDF document",
+    b"\xd0\xcf\x11\xe0": "an old Excel or Word file; save it as CSV",
+    b"\x89PNG": "an image",
+    b"\xff\xd8\xff": "an image",
+    b"\x7fELF": "a program",
+}
 
 
 def line_end_of(head: bytes) -> bytes:
@@ -305,3 +320,20 @@ def _keeps_length(encoding: str) -> bool:
     if codecs.lookup(encoding).name in ("utf-8", "ascii"):
         return True
     return len(bytes(range(256)).decode(encoding, "surrogateescape")) == 256
+
+
+def check_format(head: bytes, name: str, wanted: str) -> None:
+    """Raise Permanent if a file that begins with these bytes is clearly not in the format `wanted`."""
+    actual = next((what for mark, what in _BINARY.items() if head.startswith(mark)), None)
+    if actual is None and _PAGE.match(head):
+        actual = "a web page or XML; perhaps the address asks for a login now"
+    if actual is None and wanted != "JSON" and _ARRAY.match(head):
+        actual = 'a JSON array; use plugin = "json"'
+    if actual is None and wanted == "CSV" and _OBJECT.match(head):
+        actual = 'JSON; use plugin = "jsonl", or plugin = "json" if an object has several lines'
+    if actual is None and wanted == "JSON Lines" and re.match(rb"\s*\{\s*[\r\n]", head):
+        actual = 'a JSON object of several lines; use plugin = "json"'
+    if actual is None and len(head) > 8 and 3 * max(head[1::2].count(0), head[::2].count(0)) > len(head):
+        actual = 'UTF-16 text or a binary file; for UTF-16, set encoding = "utf-16-le" or "utf-16-be"'
+    if actual is not None:
+        raise Permanent(f"{name}: this is not {wanted}, but {actual}", code="format")

@@ -5,7 +5,7 @@ identifies the content of its segments, so a file that was replaced is noticed. 
 
     n   no earlier run has read the records, so all are above the cursor
     r   this shard reports the records that no shard can use, since several shards read the same records
-    a-m the first, second, ... partition column holds integers; see `plugins.files.stores.partitions`
+    a-m the first, second, ... partition column holds integers; see `plugins.files.writing.partitions`
 
 Positions. In a plain file a position is the byte offset after the last record. In a packed unit it is the number of
 records since the beginning. In a bundle it is `[number of the segment, position in it]`.

@@ -66,7 +66,7 @@ from plugins.files.stores.address import check_address, hosts_of, is_url, place_
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.compression import READABLE, Compression, Unsupported, codec_by_suffix, detect_codec
 from plugins.files.stores.inputs import Packing, Place, Unit, unfinished, unit_of, units
-from plugins.files.stores.partitions import (
+from plugins.files.writing.partitions import (
     add_partition_values,
     convert_integer_columns,
     flag_integer_columns,

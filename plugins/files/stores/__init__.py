@@ -1,0 +1,14 @@
+"""Where files are, and how their bytes are read and written.
+
+    address       tells from a path whether it names a folder below a root, a bucket, or a URL
+    inputs        finds the files that a path matches, and the members of zip archives
+    compression   detects how a file is compressed, and decompresses it
+    charset       recodes text whose encoding is not based on ASCII, such as UTF-16
+    bucket        connects to an S3 bucket, and finds and reads its files
+    web           reads a file at a URL
+    ranged        reads a remote file in blocks, with range requests
+    store         the interface `Store` through which sinks write, and its implementation for a folder
+    bucket_store  its implementation for a bucket
+
+The node's backups use the two stores too.
+"""

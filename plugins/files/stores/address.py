@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from collect_node.plugin import PluginContext
 from collect_node.plugin.options import InvalidOption, check_url, require_package
-from plugins.files.stores.bucket import S3, BucketFiles, check_network
+from plugins.files.stores.bucket import S3, Bucket, BucketFiles, check_network
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.inputs import LocalFiles, Place
 from plugins.files.stores.store import FolderStore, Store
@@ -52,7 +52,7 @@ async def store_of(context: PluginContext, path: str) -> Store:
     if not is_url(path):
         return FolderStore(context.roots, path)
     s3 = context.options.s3 or S3()
-    return BucketStore(path, s3, COMMITS, await check_network(context, s3))
+    return BucketStore(Bucket(path, s3, await check_network(context, s3)), COMMITS)
 
 
 async def place_of(context: PluginContext) -> Place:

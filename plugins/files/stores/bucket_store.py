@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import IO
 
-from plugins.files.stores.bucket import S3, Bucket
+from plugins.files.stores.bucket import Bucket
 from plugins.files.stores.inputs import AT_ONCE
 
 MARK = ".folder"
@@ -55,16 +55,16 @@ class Listing:
 
 
 class BucketStore:
-    def __init__(self, path: str, options: S3, kept: str, address: str = "") -> None:
-        """`kept`: files in this folder never change."""
-        self._bucket = Bucket(path, options, address)
+    def __init__(self, bucket: Bucket, kept: str | None = None) -> None:
+        """`kept`: files in this folder never change, so they are read only once."""
+        self._bucket = bucket
         self._prefix = f"{self._bucket.path.strip('/')}/".lstrip("/")
         self._kept = kept
         self._read: dict[str, bytes] = {}
         self._listing: Listing | None = None
 
     def look(self) -> None:
-        self._listing = Listing(self._list(""))
+        self._listing = Listing(self.list_tree(""))
 
     def load(self, folders: Iterable[str]) -> None:
         names = (f"{folder}/{name}" for folder in folders for name in self.files(folder))
@@ -81,21 +81,27 @@ class BucketStore:
                 data = bytes(obstore.get(self._bucket.store, self._prefix + name).bytes())
         except FileNotFoundError:
             return None
-        if name.startswith(self._kept):
+        if self._kept and name.startswith(self._kept):
             self._read[name] = data
         return data
 
     def create(self, name: str, data: bytes) -> bool:
-        from obstore.exceptions import AlreadyExistsError
-
-        try:
-            self._put(name, data, new=True)
-        except AlreadyExistsError:
+        if not self.put_if_absent(name, data):
             return self.read(name) == data  # the answer to the first attempt may have been lost
         folder = name.rpartition("/")[0]
         if folder.count("/") > 1 and self._size(f"{folder}/{MARK}") is None:
             self.remove([name])
             raise FileNotFoundError(folder)
+        return True
+
+    def put_if_absent(self, name: str, data: bytes) -> bool:
+        """Create an object with a single request. Returns False if the name exists."""
+        from obstore.exceptions import AlreadyExistsError
+
+        try:
+            self._put(name, data, new=True)
+        except AlreadyExistsError:
+            return False
         return True
 
     def replace(self, name: str, data: bytes) -> None:
@@ -169,7 +175,7 @@ class BucketStore:
                 self._listing.discard(name)
 
     def remove_folder(self, folder: str) -> None:
-        self.remove(self._list(folder))
+        self.remove(self.list_tree(folder))
 
     def close(self) -> None:
         self._listing = None
@@ -202,8 +208,8 @@ class BucketStore:
         files = {meta["path"].rpartition("/")[2] for meta in found["objects"]}
         return files, {path.rpartition("/")[2] for path in found["common_prefixes"]}
 
-    def _list(self, folder: str) -> dict[str, int]:
-        """The files in a folder and in its subfolders, with their sizes."""
+    def list_tree(self, folder: str) -> dict[str, int]:
+        """List the files in a folder and in its subfolders, with their sizes."""
         import obstore
 
         above = (self._prefix + folder).rstrip("/")

@@ -12,7 +12,7 @@ from typing import IO, Protocol
 
 from collect_node.plugin import Permanent, Retryable
 from collect_node.plugin.context import Roots
-from collect_node.plugin.tree import OpenFolder
+from collect_node.plugin.tree import OpenFolder, Tree
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _REFUSED = (
@@ -110,10 +110,11 @@ class Store(Protocol):
 
 
 class FolderStore:
-    """A folder below a root. It is created when something is written."""
+    """A folder below a root. It is created when something is written. `mode`: the permissions of new files."""
 
-    def __init__(self, roots: Roots, path: str) -> None:
-        self._tree, self._path = roots.open_tree(path)
+    def __init__(self, roots: Roots | Tree, path: str, mode: int = 0o666) -> None:
+        self._tree, self._path = (roots, path) if isinstance(roots, Tree) else roots.open_tree(path)
+        self._mode = mode
         self._top: OpenFolder | None = None
 
     def look(self) -> None:
@@ -131,7 +132,7 @@ class FolderStore:
 
     def create(self, name: str, data: bytes) -> bool:
         folder, last = self._at(name)
-        made = _aside(folder, data)
+        made = _aside(folder, data, self._mode)
         try:
             os.link(
                 made, last, src_dir_fd=folder.descriptor, dst_dir_fd=folder.descriptor, follow_symlinks=False
@@ -147,15 +148,15 @@ class FolderStore:
 
     def replace(self, name: str, data: bytes) -> None:
         folder, last = self._at(name)
-        made = _aside(folder, data)
+        made = _aside(folder, data, self._mode)
         os.rename(made, last, src_dir_fd=folder.descriptor, dst_dir_fd=folder.descriptor)
         os.fsync(folder.descriptor)
 
     def aside(self, data: bytes) -> str:
-        return _aside(self._base(), data)
+        return _aside(self._base(), data, self._mode)
 
     def new(self, name: str) -> "NewLocalFile":
-        return NewLocalFile(*self._at(name, make=True))
+        return NewLocalFile(*self._at(name, make=True), self._mode)
 
     def open(self, name: str) -> IO[bytes]:
         folder, last = self._at(name)
@@ -246,9 +247,10 @@ class FolderStore:
 
 
 class NewLocalFile:
-    def __init__(self, folder: OpenFolder, name: str) -> None:
+    def __init__(self, folder: OpenFolder, name: str, mode: int) -> None:
         self._folder, self._name = folder, name
-        self._file: IO[bytes] = os.fdopen(_created(folder, name), "wb")
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+        self._file: IO[bytes] = os.fdopen(os.open(name, flags, mode, dir_fd=folder.descriptor), "wb")
 
     def write(self, data: bytes | bytearray) -> int:
         return self._file.write(data)
@@ -277,15 +279,10 @@ def _plain(name: str) -> str:
     return name
 
 
-def _created(folder: OpenFolder, name: str) -> int:
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    return os.open(name, flags, 0o666, dir_fd=folder.descriptor)
-
-
-def _aside(folder: OpenFolder, data: bytes) -> str:
+def _aside(folder: OpenFolder, data: bytes, mode: int) -> str:
     """Write a durable file under a hidden random name. If writing fails, the file is removed."""
     name = f".{secrets.token_hex(8)}.new"
-    file = NewLocalFile(folder, name)
+    file = NewLocalFile(folder, name, mode)
     try:
         file.write(data)
         file.finish()

@@ -1,4 +1,4 @@
-"""Records the commits of a file sink as one chain for each shard.
+"""Records the commits of a file sink as one chain for each shard, and encodes the manifest that lists their parts.
 
     <folder>/_commits/<run>/<shard>/<from>     one commit: its part, the positions `from` and `to`, sizes
     <folder>/_commits/<run>/@run               the run was opened
@@ -150,7 +150,7 @@ class Chain:
         return self._store.create(self._record(commit.from_), msgspec.json.encode(commit))
 
     def change(self, commit: Commit) -> None:
-        """Replace a record; see `plugins.files.writing.erasing`."""
+        """Replace a record; see `plugins.files.writing.parts`."""
         self._store.replace(self._record(commit.from_), msgspec.json.encode(commit))
 
     def seal(self, task: str, run: str, generation: int) -> list[Commit]:

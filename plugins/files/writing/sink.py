@@ -56,7 +56,6 @@ from collect_node.plugin import (
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
 from plugins.files.stores.address import check_address, hosts_of, is_url, store_of
 from plugins.files.stores.bucket import S3
-from plugins.files.stores.partitions import Partitions, check_partition
 from plugins.files.stores.store import NewFile, disk_errors
 from plugins.files.writing.commits import (
     Chain,
@@ -76,8 +75,8 @@ from plugins.files.writing.commits import (
     safe,
     with_marker,
 )
-from plugins.files.writing.erasing import erase_in, has_remains
-from plugins.files.writing.parts import Part, relieve
+from plugins.files.writing.partitions import Partitions, check_partition
+from plugins.files.writing.parts import Part, erase_in, has_remains, relieve
 from plugins.files.writing.verify import find_last_run, list_superseded_parts, verify_published, verify_shards
 from plugins.positions import is_same_position
 from plugins.runs import PublishedResult, rank_run, select_result
@@ -229,7 +228,7 @@ class FileSink(Sink):
         raise NotImplementedError
 
     def _sift(self, erasure: Erasure, name: str, rest: Part | None) -> int:
-        """See `plugins.files.writing.erasing.Sift`."""
+        """See `plugins.files.writing.parts.Sift`."""
         raise NotImplementedError
 
     def _new_part(self, visible: str) -> Part:

@@ -15,7 +15,7 @@ from node.app import App
 from node.backup import objects
 from node.backup.objects import Entry, Object
 from node.backup.replay import Replay
-from node.backup.stores import FolderStore, open_store
+from node.backup.stores import BackupStore
 from node.clock import wall_ms
 from state.facts import CommandFact, Fact, Part, encode
 from state.snapshot import Kept
@@ -50,7 +50,7 @@ async def drill(client: Client) -> DrillResult:
 
 
 def replayed(url: Path | str, at_ms: int = 1 << 42) -> Replay:
-    store = open_store(str(url))
+    store = BackupStore(str(url))
     replay = Replay(store, [KEYS.identity], at_ms)
     replay.read_mesh(*store.folders(""))
     return replay
@@ -135,14 +135,14 @@ async def test_a_bucket_takes_the_backup_and_keeps_its_objects(
     async with backed_up(tmp_path, "s3://files/in/here") as client:
         await client.submit_task({**SPEC, "name": "a"})
         assert (await drill(client)).problems == []
-    store = open_store("s3://files/in/here")
+    store = BackupStore("s3://files/in/here")
     for name in store.names(""):
         store.create(name, b"something else")
     assert names("s3://files/in/here") == {"a"}
     with pytest.raises(OSError, match="bucket does not exist"):
-        open_store("s3://absent").names("")
+        BackupStore("s3://absent").names("")
     with pytest.raises(OSError, match="check the name of the bucket"):
-        open_store("s3://absent").create("a", b"")
+        BackupStore("s3://absent").create("a", b"")
 
 
 def write(folder: Path, node: str, number: int, facts: dict[str, Fact], **more: Any) -> Path:
@@ -150,7 +150,7 @@ def write(folder: Path, node: str, number: int, facts: dict[str, Fact], **more: 
     name, at_ms = objects.object_name(SERIES + node, number), number * 1000
     entry = Entry(at_ms, 0, [Kept(key, encode(fact)) for key, fact in facts.items()])
     content = Object(name=name, node=node, until_ms=at_ms, entries=[entry], **more)
-    FolderStore(folder).create(name, objects.encrypted(content, [KEYS.recipient]))
+    BackupStore(str(folder)).create(name, objects.encrypted(content, [KEYS.recipient]))
     return folder / name
 
 

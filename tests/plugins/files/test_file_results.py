@@ -11,8 +11,8 @@ import pytest
 from collect_node.plugin import Checkpoint, Permanent, RecordError, Retryable, RunSummary, SinkContext
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
-from plugins.files.stores import partitions
 from plugins.files.stores.store import FolderStore
+from plugins.files.writing import partitions
 from plugins.files.writing import sink as files
 from plugins.option_decoding import OptionErrors, decode_options
 from tests.plugins.files.test_file_sinks import R1, R2, R3, batch, made
