@@ -63,6 +63,7 @@ def slot_in(region: str, number: int) -> int:
     return code_of(region) * SLOTS + number
 
 
+@lru_cache(maxsize=SLOTS)
 def region_of(slot: int) -> str:
     """The home region of a valid slot."""
     name = _name_of(slot // SLOTS)
@@ -80,6 +81,7 @@ def valid(slot: int, slots: int = SLOTS) -> bool:
     return slot >= 0 and slot % SLOTS < slots and _name_of(slot // SLOTS) is not None
 
 
+@lru_cache(maxsize=SLOTS)
 def shown(slot: int, own: str = "") -> str:
     """The slot as it appears in task ids: region and hexadecimal number. Leaves the region out if it is `own`."""
     number = f"{number_of(slot):03x}"

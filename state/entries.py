@@ -153,7 +153,9 @@ class Batch:
         """Submits that were accepted but do not count, because another took the name or the key: when, and by
         which node.
         """
-        return sorted(when for content, when in (self.rivals or {}).items() if content != self.content)
+        if not self.rivals:
+            return []
+        return sorted(when for content, when in self.rivals.items() if content != self.content)
 
     def _meet(self, content: str, created_ms: int, origin: str) -> None:
         self.rivals = self.rivals or {}

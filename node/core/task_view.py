@@ -294,7 +294,7 @@ class TaskReader:
             reason=reason,
             last_run=last_run,
             last_error=last_error,
-            dead_letters=len(merge.listed_letter_ids(self.facts)),
+            dead_letters=0 if self.facts is NO_FACTS else len(merge.listed_letter_ids(self.facts)),
             revision=self.desired.revision,
             created_at=instant(self.entry.created_ms),
             updated_at=instant(updated),

@@ -67,7 +67,8 @@ def submit_facts(
     """The facts that create the group's tasks."""
     facts: list[FactOf] = []
     start = 0
-    for specs in chunk_by_size(submission.specs, len, CHUNK_BYTES):
+    fits = sum(map(len, submission.specs)) <= CHUNK_BYTES  # the usual case, and much cheaper to check
+    for specs in [submission.specs] if fits else chunk_by_size(submission.specs, len, CHUNK_BYTES):
         part = Part(
             tenant=tenant,
             key=key,

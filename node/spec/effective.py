@@ -107,7 +107,7 @@ def bulk_kind(specs: list[bytes]) -> Kind | None:
 def _alike(specs: list[bytes]) -> bool:
     if len(specs) == 1:
         return True
-    briefs = [decode_brief(raw) for raw in specs]
+    briefs = list(map(decode_brief, specs))
     return briefs.count(briefs[0]) == len(briefs)
 
 

@@ -11,6 +11,7 @@ from node.core.protocol.messages import NodeFacts
 
 PROGRAM = "program:"
 """A node offers each program of `[exec]` like a plugin of this kind."""
+_ANYWHERE = PlacementSpec()
 
 
 class Needs(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,15 +40,17 @@ def refusals(
     if facts.paused:
         remedy = f"`collect drain {facts.name} --cancel` undoes that"
         reasons.append(f"is drained ({remedy})" if drained else "is paused")
-    missing = sorted(needs.plugins - facts.plugins.keys())
-    reasons.extend(f"has no {name.replace(':', ' ')}" for name in missing)
-    reasons.extend(f"has no secret {name}" for name in sorted(needs.secrets - set(facts.secrets)))
-    reasons.extend(root_refusals(node, facts, needs))
+    if missing := needs.plugins.difference(facts.plugins):
+        reasons += [f"has no {name.replace(':', ' ')}" for name in sorted(missing)]
+    if needs.secrets:
+        reasons += [f"has no secret {name}" for name in sorted(needs.secrets.difference(facts.secrets))]
+    if needs.roots:
+        reasons += root_refusals(node, facts, needs)
     placed = needs.placement is not None and (needs.placement.region or needs.placement.nodes)
     if region and facts.region not in ("", region) and not placed:
         reasons.append(f"is in region {facts.region}; the task stays in region {region}")
-    if needs.placement is not None:
-        reasons.extend(_placement_refusals(node, facts, needs.placement))
+    if needs.placement is not None and needs.placement != _ANYWHERE:
+        reasons += _placement_refusals(node, facts, needs.placement)
     return reasons
 
 
@@ -85,12 +88,14 @@ def _placement_refusals(node: NodeId, facts: NodeFacts, placement: PlacementSpec
     return reasons
 
 
-def secrets_in(value: Any) -> set[str]:
-    """Names of the secrets in a spec: each `{"secret": NAME}`, at any depth."""
-    if isinstance(value, dict):
-        if set(value) == {"secret"} and isinstance(value["secret"], str):
-            return {value["secret"]}
-        value = value.values()
-    elif not isinstance(value, list):
-        return set()
-    return {name for item in value if type(item) in (dict, list) for name in secrets_in(item)}
+def find_secret_names(values: list[Any]) -> frozenset[str]:
+    """Return the name of each `{"secret": NAME}` in these values, at any depth."""
+    names, pending = set(), [*values]
+    for value in pending:
+        if type(value) is list:
+            pending += value
+        elif type(value) is dict:
+            if "secret" in value and len(value) == 1 and isinstance(value["secret"], str):
+                names.add(value["secret"])
+            pending += value.values()
+    return frozenset(names)

@@ -156,11 +156,9 @@ class Leasing:
     def explain_no_node(self, needs: Needs) -> str | None:
         """Say why no node can run a task with these needs. Returns None if a node can."""
         live, region = self.table.ownership.live(), self.table.region
-        able = (
-            node in live and not refusals(node, facts, needs, region) for node, facts in self.facts.items()
-        )
-        if not self.facts or any(able):
-            return None
+        for node, facts in self.facts.items():
+            if node in live and not refusals(node, facts, needs, region):
+                return None
         names: dict[str, list[str]] = {}
         for node, reasons in self.refusals(needs).items():
             names.setdefault(" and ".join(reasons), []).append(self.facts[node].name)
@@ -168,7 +166,7 @@ class Leasing:
             f"node {min(nodes)}{f' (and {len(nodes) - 1} more)' if len(nodes) > 1 else ''} {reasons}"
             for reasons, nodes in sorted(names.items())
         ]
-        return f"{NO_NODE}: {', and '.join(clauses)}"
+        return f"{NO_NODE}: {', and '.join(clauses)}" if clauses else None
 
     def _credit_of(self, node: NodeId) -> Credit:
         if node in self.facts and not self.facts[node].collects:
@@ -214,7 +212,8 @@ class Leasing:
 
     def pump(self) -> None:
         """Lease what can be leased now."""
-        self._send_rates()
+        if self.table.rates_changed:
+            self._send_rates()
         self._loads, self._still_parking = None, False
         given, parked = 0, self.table.backlog.parked
         for _ in range(MAX_TURNS):

@@ -377,7 +377,8 @@ class Results:
 
     def flush(self) -> None:
         """Write the facts that are due: the ends of shards at once, bulk outcomes in groups, progress once a second."""
-        self._flush_bulk()
+        if self._bulk_dirty:
+            self._flush_bulk()
         unrecorded, self.table.unrecorded = self.table.unrecorded, {}
         for work in unrecorded.values():
             run = work.run

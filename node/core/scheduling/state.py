@@ -230,4 +230,7 @@ class SchedulerState:
 
     def group_of(self, slot: int, batch: str, index: int) -> BulkGroup | None:
         """The bulk group in which the task is leased, if any."""
-        return next((g for g in self.bulk.get((slot, batch), ()) if index in g.leased), None)
+        for group in self.bulk.get((slot, batch), ()):
+            if index in group.leased:
+                return group
+        return None

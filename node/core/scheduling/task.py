@@ -12,7 +12,7 @@ from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from node.core.forecast.past_runs import PastRuns
 from node.core.protocol.jobs import JobKey
-from node.core.scheduling.eligibility import PROGRAM, Needs, secrets_in
+from node.core.scheduling.eligibility import PROGRAM, Needs, find_secret_names
 from node.core.scheduling.run import LiveRun, LiveShard
 from node.core.scheduling.timing import Speeds, concurrent, rate_share
 from node.spec.effective import Effective, program_of
@@ -199,6 +199,8 @@ class LiveTask:
     def _recorded(self, run: str) -> bool:
         if self.ended_in_bulk(run):
             return True
+        if self.id.place not in self.entry.tasks:
+            return False
         return self._state(run) in merge.TERMINAL or is_past(self.facts.summaries, run)
 
     def _state(self, run: str) -> str | None:
@@ -217,6 +219,8 @@ class LiveTask:
         """
         first = [] if self.effective.spec.schedule else [merge.first_request(self.entry)]
         asked = [*first, *self.desired.requests]
+        if not self.due and self.id.place not in self.entry.tasks:
+            return asked
         names = {request.run for request in asked}
         instants = [Request(self._name_of(ms), 0, ms, "schedule") for ms in self.due]
         begun = [
@@ -403,17 +407,13 @@ class LiveTask:
 
 def needs_of(spec: TaskSpec, roots: dict[str, str], origin: str) -> Needs:
     """What a node must have to run the task."""
-    secrets = secrets_in(spec.source) | secrets_in(spec.sink) | secrets_in(spec.transform)
+    plugins = [f"collector:{spec.source['plugin']}"]
+    plugins += [f"sink:{sink['plugin']}" for sink in spec.sink]
+    plugins += [f"transform:{transform['plugin']}" for transform in spec.transform]
+    plugins += [PROGRAM + name for table in (spec.source, *spec.sink) if (name := program_of(table))]
     return Needs(
-        plugins=frozenset(
-            [
-                f"collector:{spec.source['plugin']}",
-                *(f"sink:{sink['plugin']}" for sink in spec.sink),
-                *(f"transform:{transform['plugin']}" for transform in spec.transform),
-                *(PROGRAM + name for table in (spec.source, *spec.sink) if (name := program_of(table))),
-            ]
-        ),
-        secrets=frozenset(secrets),
+        plugins=frozenset(plugins),
+        secrets=find_secret_names([spec.source, *spec.sink, *spec.transform]),
         roots=roots,
         origin=origin,
         placement=spec.placement,
