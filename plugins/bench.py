@@ -47,9 +47,12 @@ class BenchSource(Source[BenchOptions]):
         """Yield the batches. Record `n` holds its number in `c1`; the other columns share the remaining bytes."""
         options = self.options
         rest = _rest(options.columns, max(options.record_bytes // options.columns - 1, 1))
-        batch_bytes = min(context.batch_bytes, MAX_BATCH_BYTES)
+        width = max(options.record_bytes, 1)
         size = min(
-            context.batch_records, batch_bytes // max(options.record_bytes, 1), MAX_CELLS // options.columns
+            context.batch_records,
+            context.batch_bytes // width,
+            MAX_BATCH_BYTES // width,
+            MAX_CELLS // options.columns,
         )
         size = max(1, size)
         position = context.resume

@@ -225,6 +225,3 @@ class Membership:
                 self._main.call_soon_threadsafe(self._on_change, effect.member, effect.before)
             elif self._on_conflict is not None:
                 self._main.call_soon_threadsafe(self._on_conflict, effect)
-
-
-__all__ = ["Identity", "Membership", "OnChange", "OnConflict", "Settings"]

@@ -132,13 +132,11 @@ class Seeds:
         *,
         rng: random.Random,
         exact: bool = False,
-        resolver: "Resolver | None" = None,
     ) -> None:
         for entry in entries:
             check(entry)
         self._entries = tuple(entries)
         self._exact = exact
-        self._resolver = resolver
         self._backoff: Backoff[str] = Backoff(first=FIRST_PAUSE, limit=LONGEST_PAUSE, rng=rng)
         self.failures: dict[str, str] = {}
         """seed -> why it has no address at present, for people"""
@@ -155,7 +153,7 @@ class Seeds:
     async def _resolved(self, entry: str) -> list[str]:
         """Return the addresses of a seed. Logs a failure once, and again when its reason changes."""
         try:
-            found = await resolve(entry, self._resolver)
+            found = await resolve(entry)
         except Unresolved as error:
             if self.failures.get(entry) != str(error):
                 log.warning("a seed does not resolve", seed=entry, error=str(error))

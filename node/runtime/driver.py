@@ -315,6 +315,3 @@ class CoreDriver:
         return self.storage.behind(
             lambda slot, author: ledgers[slot].heads.get(Writer(author), 0) if slot in ledgers else 0
         )
-
-
-__all__ = ["CoreDriver", "Jobs"]

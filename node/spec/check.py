@@ -30,7 +30,7 @@ from node.spec.sinks import split_sinks
 from node.spec.tenant_grants import DEFAULT, context_for
 from node.spec.units import with_numbers
 from plugins.files.writing.sink import SUFFIXES
-from plugins.option_renames import has_renames, to_stored_spelling
+from plugins.option_renames import to_stored_spelling
 from plugins.registry import Registry
 
 S = TypeVar("S", bound=msgspec.Struct)
@@ -80,7 +80,7 @@ class Precedent(msgspec.Struct, frozen=True):
         ):
             return None
         source, hints = found[0], self.hints
-        if has_renames(type(found[1])):
+        if self.shape.has_renames:
             source, old_spellings = to_stored_spelling(type(found[1]), source)
             hints = (*(spelling.format_hint("/source") for spelling in old_spellings[:MAX_HINTS]), *hints)
         spec = msgspec.structs.replace(self.spec, source=source)

@@ -39,7 +39,7 @@ def _credentials(value: Any, place: str) -> Iterator[tuple[str, str]]:
             at = f"{place}.{key}"
             if sensitive and _NAME.fullmatch(key) and _is_plain(inner):
                 yield at, '{secret = "NAME"}'
-            else:
+            elif type(inner) in (dict, list) or (type(inner) is str and "://" in inner):
                 yield from _credentials(inner, at)
     elif isinstance(value, list):
         for inner in value:

@@ -16,6 +16,7 @@ from collect_node.schema.spec import (
     TaskSpec,
 )
 from plugins.option_decoding import build_converter
+from plugins.option_renames import has_renames
 from state.coverage import Interval, gaps
 from state.facts import CommandFact, Fact, Part
 from state.merge import Desired
@@ -214,6 +215,7 @@ class Shape:
         self._rest = _sections(text)  # compared as text, because Python treats 1, 1.0 and true as equal
         self._plugin = _table(self._rest.pop("source"))["plugin"]
         self._convert = build_converter(collector.Options)
+        self.has_renames = has_renames(collector.Options)
 
     def source_of(self, text: bytes) -> tuple[PluginTable, Any] | None:
         """The source of a task, as a table and as the plugin's options. Secrets in them are names.

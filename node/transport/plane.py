@@ -107,7 +107,7 @@ class _Link:
 
 
 class Plane:
-    """Implements `node.transport.base.Transport`. `domain`: the ZAP domain of the bound socket.
+    """Implements `node.transport.base.Transport`.
 
     Created and used on one thread. Measured between two processes on two cores, with CURVE: 120,000 messages/s of 1
     kB, 6,700/s of 50 kB, 880/s (440 MB/s) of 500 kB. To repeat: `python -m tests.node.transport.throughput`.
@@ -120,7 +120,6 @@ class Plane:
         bind: str,
         keys: NodeKeys,
         roster: Roster,
-        domain: str = MESH_DOMAIN,
         max_message: int = CONTROL_MESSAGE,
         hwm: int = CONTROL_HWM,
         on_refused: Callable[[NodeId], None] = lambda _: None,
@@ -128,7 +127,7 @@ class Plane:
         limits = Limits(max_message, hwm)
         self._roster = roster
         self._max_message = max_message
-        self._receiver = server_socket(context, bind=bind, pair=keys.pair, domain=domain, limits=limits)
+        self._receiver = server_socket(context, bind=bind, pair=keys.pair, domain=MESH_DOMAIN, limits=limits)
         self._bound = endpoint_address(self._receiver)
         self._sender = context.socket(zmq.ROUTER, socket_class=zmq.Socket)
         _configure(self._sender, limits)

@@ -25,6 +25,20 @@ from state.replication.messages import (
     Stored,
 )
 
+__all__ = [
+    "Archived",
+    "BasePiece",
+    "Digest",
+    "Envelopes",
+    "Heads",
+    "Held",
+    "Hold",
+    "Message",
+    "SlotDigests",
+    "Stored",
+]
+"""Re-exported, so that every message can be named as `messages.Name`."""
+
 VERSION = 1
 PACKED = 2
 """Version byte of a compressed message. Messages to other regions are compressed."""
@@ -285,43 +299,3 @@ def _unpacked(data: bytes) -> bytes:
     if not inflater.eof:
         raise BadMessage(f"compressed message is incomplete, or has more than {MAX_UNPACKED} bytes")
     return body
-
-
-__all__ = [
-    "MAX_UNPACKED",
-    "PACKED",
-    "PACK_FROM",
-    "VERSION",
-    "Acknowledged",
-    "Answer",
-    "AnyMessage",
-    "Archived",
-    "BadMessage",
-    "BasePiece",
-    "Call",
-    "Digest",
-    "Envelopes",
-    "Handover",
-    "Heads",
-    "Held",
-    "Hold",
-    "Holding",
-    "Lease",
-    "LeaseAsk",
-    "LeaseBundle",
-    "LeaseMaps",
-    "LeaseTold",
-    "Message",
-    "NodeFacts",
-    "PauseAsk",
-    "PauseTold",
-    "Rates",
-    "Reports",
-    "Revoke",
-    "SlotDigests",
-    "Stored",
-    "Succeeded",
-    "UnknownKind",
-    "decode",
-    "encode",
-]

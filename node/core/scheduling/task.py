@@ -27,6 +27,9 @@ from state.summaries import by_schedule, is_past, revision_of
 MAX_CATCH_UP = 1000
 """How many missed instants `catch_up = "all"` makes up for at most."""
 
+MISSED_AFTER_MS = 60_000
+"""An instant that lies further back counts as missed, and `catch_up` decides whether it runs."""
+
 SKEW_MS = 60_000
 """By how much the clocks of two nodes may differ before one counts as ahead."""
 
@@ -339,7 +342,7 @@ class LiveTask:
             valid += [min(summary.due_ms, wall_ms) - delay for summary in self.facts.summaries]
         return max(valid, default=wall_ms)
 
-    def collect_due(self, wall_ms: int, grace_ms: int = 60_000) -> None:
+    def collect_due(self, wall_ms: int) -> None:
         """Add the instants that have come to `due`, as `catch_up` and `overlap` say."""
         self.due = [ms for ms in self.due if not self.finished(self._name_of(ms))]
         last = self._last_scheduled_ms(wall_ms)
@@ -349,10 +352,10 @@ class LiveTask:
         if not instants:
             return
         spec = self.effective.spec
-        if len(instants) > 1 or wall_ms - instants[-1] > grace_ms:
+        if len(instants) > 1 or wall_ms - instants[-1] > MISSED_AFTER_MS:
             match spec.catch_up:
                 case "none":
-                    instants = [ms for ms in instants if wall_ms - ms <= grace_ms][-1:]
+                    instants = [ms for ms in instants if wall_ms - ms <= MISSED_AFTER_MS][-1:]
                 case "last":
                     instants = instants[-1:]
                 case "all":

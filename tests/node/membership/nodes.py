@@ -9,7 +9,8 @@ from gossip.config import SwimConfig
 from gossip.identity import NodeId
 from gossip.member import Member, Meta, State
 from gossip.versions import PROTOCOL
-from node.membership.membership import Identity, Membership, Settings
+from node.membership.membership import Membership
+from node.membership.swim_driver import Identity, Settings
 from node.security.join_tokens import JOIN_TOKENS_FILE, JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, load_cluster_key, load_keys, new_cluster_key, raise_boot

@@ -114,7 +114,7 @@ async def test_a_silent_name_server_does_not_delay_other_names(monkeypatch: pyte
     """The reason why a name has no address is logged once until it is found."""
     silent, asked = asyncio.Event(), []
 
-    async def answer(entry: str, _: object) -> list[str]:
+    async def answer(entry: str) -> list[str]:
         asked.append(entry)
         if entry == "slow:1":
             await silent.wait()
