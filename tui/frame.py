@@ -84,8 +84,7 @@ def _mark(looking: Looking, focus: str, rows: int) -> int | None:
 
 
 def _node(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[RenderableType]:
-    nodes = snapshot.cluster.nodes if snapshot.cluster else []
-    node = next((node for node in nodes if node.id == looking.ref), None)
+    node = next((node for node in snapshot.nodes if node.id == looking.ref), None)
     if node is None:
         yield Text(f"node {looking.ref} is not in the mesh any more", style="yellow")
         return
@@ -137,7 +136,7 @@ def _task(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[Renderabl
 
 
 def _task_facts(task: Task, snapshot: Snapshot) -> dict[str, object]:
-    names = {node.id: node.name for node in snapshot.cluster.nodes} if snapshot.cluster else {}
+    names = snapshot.node_names
     row = view.task_row(task, names)
     lag = "" if task.lag_s is None else f"   lag {view.duration(task.lag_s)}"
     return {

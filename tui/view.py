@@ -1,5 +1,6 @@
 """Turns a snapshot of the mesh into sorted and filtered rows. Pure: no clock, no I/O."""
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import Any, Literal, NamedTuple
@@ -51,6 +52,14 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     page: Page | None = None
     lines: tuple[str, ...] = ()
     unsorted: bool = False
+
+    @property
+    def nodes(self) -> list[Node]:
+        return self.cluster.nodes if self.cluster else []
+
+    @property
+    def node_names(self) -> dict[str, str]:
+        return {node.id: node.name for node in self.nodes}
 
 
 class Looking(msgspec.Struct, frozen=True, kw_only=True):
@@ -149,9 +158,8 @@ class ShardRow(NamedTuple):
 
 def header(snapshot: Snapshot, now: float) -> Header:
     """The top lines; without any answer yet it says so."""
-    cluster = snapshot.cluster
+    cluster, nodes = snapshot.cluster, snapshot.nodes
     age = None if snapshot.fetched is None else max(0.0, now - snapshot.fetched)
-    nodes = cluster.nodes if cluster else []
     alive = sum(node.state == "alive" for node in nodes)
     sick = cluster is None or alive < sum(node.state != "left" for node in nodes) or not all_ready(nodes)
     verdict = (
@@ -194,8 +202,7 @@ def _drained(cluster: Cluster | None) -> str:
 
 def members(snapshot: Snapshot) -> list[MemberRow]:
     """Every member, by name."""
-    nodes = snapshot.cluster.nodes if snapshot.cluster else []
-    return [_member(node) for node in sorted(nodes, key=lambda node: (node.name, node.id))]
+    return [_member(node) for node in sorted(snapshot.nodes, key=lambda node: (node.name, node.id))]
 
 
 def _drain(node: Node) -> str | None:
@@ -233,7 +240,7 @@ def _member(node: Node) -> MemberRow:
 def tasks(snapshot: Snapshot, looking: Looking) -> list[TaskRow]:
     """The tasks that match the filter (any part of id, name, tenant, state, steward), in the wanted order."""
     wanted = looking.filter.lower().split()
-    names = {node.id: node.name for node in snapshot.cluster.nodes} if snapshot.cluster else {}
+    names = snapshot.node_names
     found = [
         task
         for task in snapshot.tasks
@@ -268,18 +275,16 @@ def _texts(task: Task, names: dict[str, str]) -> tuple[str, ...]:
     return (task.id.lower(), (task.name or "").lower(), task.tenant.lower(), states, steward.lower())
 
 
-def _order(task: Task, sort: str) -> tuple[Any, ...]:
+def _order(task: Task, sort: str) -> Any:
+    """Return the sort key. Equal tasks stay in the order of the nodes, so rows keep their places when more arrive."""
     run = task.run
-    first: Any = {
+    return {
         "state": [("failed" if _is_failing(task) else task.state) not in states for states in RANKS],
         "name": task.name or task.id,
         "rate": -((run.rate if run else 0) or 0),
         "progress": -((run.progress if run else 0) or 0),
         "priority": -task.priority,
     }[sort]
-    return (
-        first,
-    )  # equal tasks stay in the order of the nodes, so that rows keep their places when more arrive
 
 
 def task_row(task: Task, names: dict[str, str]) -> TaskRow:
@@ -337,7 +342,7 @@ def expected(task: Task) -> dict[str, str]:
 
 def shards(snapshot: Snapshot) -> list[ShardRow]:
     """The shards of the open task, unfinished ones first."""
-    names = {node.id: node.name for node in snapshot.cluster.nodes} if snapshot.cluster else {}
+    names = snapshot.node_names
     order = {state: rank for rank, state in enumerate(("running", "leased", "failed", "pending"))}
     ranked = sorted(snapshot.shards, key=lambda shard: (order.get(shard.state, 9), shard.id))
     return [
@@ -357,10 +362,7 @@ def shards(snapshot: Snapshot) -> list[ShardRow]:
 
 def counts(items: Iterable[str]) -> str:
     """`3 running  1 failed`, in order of first appearance."""
-    found: dict[str, int] = {}
-    for item in items:
-        found[item] = found.get(item, 0) + 1
-    return "  ".join(f"{count:,} {state}" for state, count in found.items())
+    return "  ".join(f"{count:,} {state}" for state, count in Counter(items).items())
 
 
 def window(total: int, cursor: int, height: int) -> range:

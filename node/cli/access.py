@@ -24,7 +24,7 @@ def create(
     ] = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Create an access token, and print it. Nobody can show it again.
 
     It expires no later than the token with which you create it.
@@ -44,10 +44,9 @@ def create(
         print(f"{made.name}: {made.role}{where}, expires: {made.expires_at or 'never'}", file=sys.stderr)
     else:
         emit(made, [{**_row(made), "token": made.token}], output)
-    return 0
 
 
-def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """List the access tokens, with their last use. The tokens themselves are never shown.
 
     For example:
@@ -56,7 +55,6 @@ def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> in
     """
     found = call(endpoint, Client.list_access_tokens)
     emit(found, [_row(token) for token in found], output)
-    return 0
 
 
 def revoke(
@@ -64,7 +62,7 @@ def revoke(
     *,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Revoke an access token. All nodes refuse it within a second.
 
     For example:
@@ -73,7 +71,6 @@ def revoke(
     """
     revoked = call(endpoint, lambda client: client.revoke_access_token(name))
     emit(revoked, [_row(token) for token in revoked], output)
-    return 0
 
 
 def _row(token: AccessToken) -> dict[str, Any]:

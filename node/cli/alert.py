@@ -8,7 +8,7 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.alerts import AlertStatus, Severity, Silence
-from node.cli.failures import FAILED, OK, USAGE, Failure, clean
+from node.cli.failures import FAILED, USAGE, Failure, clean
 from node.cli.output import emit, facts
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
 
@@ -16,7 +16,7 @@ Id = Annotated[str, Parameter(name="id", help="The alert; `collect alert list` s
 For = Annotated[str, Parameter(name="--for", help='How long, such as "2h".')]
 
 
-def list_alerts(*, resolved: Flag = False, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def list_alerts(*, resolved: Flag = False, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """List the open alerts, one for each cause.
 
     For example:
@@ -28,10 +28,9 @@ def list_alerts(*, resolved: Flag = False, output: Output = "table", endpoint: E
     """
     alerts = [alert for alert in call(endpoint, Client.list_alerts) if resolved or alert.state != "resolved"]
     emit(alerts, [_row(alert) for alert in alerts], output)
-    return OK
 
 
-def show(alert: Id, /, *, endpoint: Endpoint = DEFAULT) -> int:
+def show(alert: Id, /, *, endpoint: Endpoint = DEFAULT) -> None:
     """Show an alert with its first tasks, and the delivery status of its messages.
 
     For example:
@@ -48,7 +47,6 @@ def show(alert: Id, /, *, endpoint: Endpoint = DEFAULT) -> int:
     print(facts(_row(found) | sent))
     for example in found.examples:
         print(clean(f"  {example.name or 'mesh'}: {example.text}"))
-    return OK
 
 
 def send(
@@ -60,7 +58,7 @@ def send(
     lasts: For = "1h",
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Raise an alert of your own. It is resolved when it expires.
 
     For example:
@@ -76,10 +74,9 @@ def send(
         endpoint, lambda client: client.send_alert(text, severity=severity, tenant=tenant, expires=lasts)
     )
     emit(made, [_row(made)], output)
-    return OK
 
 
-def acknowledge(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def acknowledge(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """Acknowledge an alert. It is no longer repeated, but receivers are notified when it is resolved.
 
     For example:
@@ -88,10 +85,9 @@ def acknowledge(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = 
     """
     changed = call(endpoint, lambda client: client.acknowledge_alert(alert))
     emit(changed, [_row(changed)], output)
-    return OK
 
 
-def resolve(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def resolve(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """End an alert that was raised with `collect alert send`.
 
     For example:
@@ -100,7 +96,6 @@ def resolve(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFA
     """
     changed = call(endpoint, lambda client: client.resolve_alert(alert))
     emit(changed, [_row(changed)], output)
-    return OK
 
 
 def normal(
@@ -111,7 +106,7 @@ def normal(
     undo: Flag = False,
     tenant: str | None = None,
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Say that an unusual run was normal. Its alert ends, and runs like it raise none.
 
     For example:
@@ -129,7 +124,6 @@ def normal(
         lambda client: client.mark_run_normal(task, run=run, undo=undo, tenant=tenant),
     )
     print(clean(f"the run of {task} counts as {'unusual again' if undo else 'normal'}"))
-    return OK
 
 
 def silence(
@@ -144,7 +138,7 @@ def silence(
     reason: str | None = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Send no messages about the matching alerts for a while.
 
     For example:
@@ -164,10 +158,9 @@ def silence(
         raise Failure("say what to silence: the id of an alert, --rule, --tasks, --tenant, or --all", USAGE)
     made = call(endpoint, lambda client: client.create_silence(lasts, reason=reason, **matchers))
     emit(made, [_silence_row(made)], output)
-    return OK
 
 
-def silences(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def silences(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """List the silences that are in force.
 
     For example:
@@ -176,7 +169,6 @@ def silences(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
     """
     found = call(endpoint, Client.list_silences)
     emit(found, [_silence_row(each) for each in found], output)
-    return OK
 
 
 def unsilence(
@@ -184,7 +176,7 @@ def unsilence(
     /,
     *,
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """End a silence now.
 
     For example:
@@ -193,10 +185,9 @@ def unsilence(
     """
     ended = call(endpoint, lambda client: client.end_silence(name))
     print(f"the silence {ended.id} has ended")
-    return OK
 
 
-def try_receiver(receiver: str, /, *, endpoint: Endpoint = DEFAULT) -> int:
+def try_receiver(receiver: str, /, *, endpoint: Endpoint = DEFAULT) -> None:
     """Send a test message to a receiver, from the node that sends the alerts.
 
     For example:
@@ -210,7 +201,6 @@ def try_receiver(receiver: str, /, *, endpoint: Endpoint = DEFAULT) -> int:
     if result.error:
         raise Failure(clean(f"node {result.node} could not send to {receiver}: {result.error}"), FAILED)
     print(clean(f"{receiver} took a test message from node {result.node}"))
-    return OK
 
 
 def _row(alert: AlertStatus) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """Defines the commands of `collect`, runs one, and turns a failure into text and an exit code.
 
-The docstring of a command is its `--help` text.
+The docstring of a command is its `--help` text. A command returns its exit code, or nothing if it has succeeded.
 """
 
 import pkgutil
@@ -75,7 +75,7 @@ GROUPS = {
         None,
         {"": "resources:status", "allocate": "resources:allocate", "release": "resources:release"},
     ),
-    "plugins": (None, {"": "plugins:list_plugins", "show": "plugins:show", "new": "package:new"}),
+    "plugins": (None, {"": "plugins:list_plugins", "show": "plugins:show", "new": "plugins:new"}),
     "alert": (
         "See what is wrong, and decide who hears of it.",
         {

@@ -40,7 +40,7 @@ OVERTAKEN = (
 )
 
 
-def key(file: Path, /) -> int:
+def key(file: Path, /) -> None:
     """Make the keys of a backup. The private key goes into a file, and the public key is printed for node.toml.
 
     For example:
@@ -61,7 +61,6 @@ def key(file: Path, /) -> int:
     print(f"# Keep {file} away from the nodes. Without it nobody can read the backup.")
     print("# Add these lines to node.toml on every node, with your folder or s3://bucket/folder:")
     print(f'[backup]\nurl = "/mnt/backup"\nrecipients = ["{keys.recipient}"]')
-    return OK
 
 
 def status(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:

@@ -9,7 +9,7 @@ from collect_node import Client, ProblemError
 from collect_node.schema.spec import Limits, Retry
 from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.control import Yes
-from node.cli.failures import OK, USAGE, Failure, clean, refusal, refusal_code
+from node.cli.failures import USAGE, Failure, clean, refusal, refusal_code
 from node.cli.output import change_lines
 from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, confirm, exit_code, parse_value
 from node.cli.spec_files import read_specs
@@ -31,7 +31,7 @@ def set_fields(
     *changes: Annotated[str, Parameter(name="key=value")],
     tenant: Tenant = None,
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Change the priority, the limits or the retry policy of a task, even while it runs.
 
     For example:
@@ -51,7 +51,6 @@ def set_fields(
 
     for before, after in call(endpoint, work):
         _print_changes(before, after)
-    return OK
 
 
 def apply(

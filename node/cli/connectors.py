@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
-from node.cli.failures import OK, USAGE, Failure
+from node.cli.failures import USAGE, Failure
 from node.cli.output import emit
 from node.cli.session import Many, Output
 
@@ -40,7 +40,7 @@ def install(
     python: Annotated[str | None, Parameter(help="The Python to use, if the package needs another.")] = None,
     config: ConfigFile = None,
     data_dir: DataDir = None,
-) -> int:
+) -> None:
     """Install or upgrade a Singer tap, a Singer target or airbyte-cdk for the node on this host.
 
     Run it as the user of the node. It prints the line for node.toml that allows the program.
@@ -62,10 +62,9 @@ def install(
     if name not in settings.exec.programs:
         print("to allow it, add this to node.toml and restart the node:\n")
         print(f'    [exec.programs]\n    {name} = ["{_command(link)}"]')
-    return OK
 
 
-def list_connectors(*, config: ConfigFile = None, data_dir: DataDir = None, output: Output = "table") -> int:
+def list_connectors(*, config: ConfigFile = None, data_dir: DataDir = None, output: Output = "table") -> None:
     """List the programs that are installed or allowed for the node on this host.
 
     For example:
@@ -88,10 +87,9 @@ def list_connectors(*, config: ConfigFile = None, data_dir: DataDir = None, outp
         for name in sorted(names)
     ]
     emit(rows, rows, output)
-    return OK
 
 
-def remove(name: Name, /, *, config: ConfigFile = None, data_dir: DataDir = None) -> int:
+def remove(name: Name, /, *, config: ConfigFile = None, data_dir: DataDir = None) -> None:
     """Remove the environment of a program from this host.
 
     For example:
@@ -110,7 +108,6 @@ def remove(name: Name, /, *, config: ConfigFile = None, data_dir: DataDir = None
         raise Failure(f"{link}: cannot be removed: {error.strerror}") from None
     _sweep(link)
     print(f"removed {name}")
-    return OK
 
 
 def _load(file: Path | None, data_dir: Path | None) -> "Config":

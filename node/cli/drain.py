@@ -1,8 +1,7 @@
 """`collect drain`: moves all work and data away from a node, and forgets a node that will not return."""
 
 import asyncio
-import os
-import sys
+from contextlib import closing
 from time import monotonic
 from typing import Annotated
 
@@ -10,9 +9,9 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.cluster import DrainProgress, Node
-from node.cli.failures import OK, USAGE, Failure, clean
+from node.cli.failures import USAGE, Failure, clean
 from node.cli.session import DEFAULT, Endpoint, Flag, call
-from node.cli.watch import PATIENCE, POLL, QUIET
+from node.cli.watch import PATIENCE, POLL, QUIET, can_draw_bars, start_progress
 
 
 def drain(
@@ -23,7 +22,7 @@ def drain(
     forget: Flag = False,
     wait: bool = True,
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Move all work and data away from a node, so that you can stop it.
 
     The node takes no more work and hands over its slots. It keeps its copies until other nodes have them on
@@ -44,27 +43,21 @@ def drain(
     if forget:
         node = call(endpoint, lambda client: client.forget_node(ref))
         print(f"node {clean(node.name)} ({node.id}) is forgotten; if it returns, it joins as a new node")
-        return OK
-    if cancel:
+    elif cancel:
         node = call(endpoint, lambda client: client.drain_node(ref, cancel=True))
         print(f"node {clean(node.name)} is no longer drained and gets its slots back")
-        return OK
-    return call(endpoint, lambda client: _drain(client, ref, wait=wait))
-
-
-async def _drain(client: Client, ref: str, *, wait: bool) -> int:
-    node = await client.drain_node(ref)
-    if not wait:
+    elif wait:
+        call(endpoint, lambda client: _drain(client, ref))
+    else:
+        node = call(endpoint, lambda client: client.drain_node(ref))
         print(f"node {clean(node.name)} is being drained; run `collect cluster` to see its progress")
-        return OK
-    live = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
-    display = Bar() if live else Lines()
-    try:
+
+
+async def _drain(client: Client, ref: str) -> None:
+    node = await client.drain_node(ref)
+    with closing(Bar() if can_draw_bars() else Lines()) as display:
         node = await _follow(client, node, display)
-    finally:
-        display.close()
     print(f"node {clean(node.name)} is empty: other nodes hold all its data, and it is safe to stop")
-    return OK
 
 
 async def _follow(client: Client, node: Node, display: "Bar | Lines") -> Node:
@@ -139,19 +132,8 @@ class Bar:
     """On a terminal: one progress bar."""
 
     def __init__(self) -> None:
-        from rich.console import Console
-        from rich.progress import BarColumn, Progress, TextColumn
-
-        self.progress = Progress(
-            TextColumn("{task.description}", markup=False),
-            BarColumn(),
-            TextColumn("{task.percentage:>3.0f}%"),
-            TextColumn("{task.fields[figures]}", markup=False),
-            console=Console(highlight=False),
-            refresh_per_second=4,
-        )
+        self.progress = start_progress("{task.percentage:>3.0f}%")
         self.row = self.progress.add_task("", total=1.0, figures="")
-        self.progress.start()
 
     def update(self, name: str, drain: DrainProgress) -> None:
         self.progress.update(self.row, description=name, completed=share(drain), figures=line(drain))

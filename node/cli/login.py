@@ -15,7 +15,7 @@ from collect_node import Client
 from collect_node.client.tokens import get_login_file, get_token_folder
 from collect_node.schema.access import CreatedAccessToken, LoginCode
 from node.cli.contexts import target
-from node.cli.failures import OK, Failure, clean
+from node.cli.failures import Failure, clean
 from node.cli.session import DEFAULT, Endpoint, call
 from state.storage.durable import replace_file
 
@@ -23,7 +23,7 @@ WAIT = 300.0
 """Seconds that the user has to sign in."""
 
 
-def login(*, port: int = 8750, endpoint: Endpoint = DEFAULT) -> int:
+def login(*, port: int = 8750, endpoint: Endpoint = DEFAULT) -> None:
     """Sign in with your browser, at the OpenID Connect provider of the mesh. Later commands use that sign-in.
 
     For example:
@@ -50,10 +50,9 @@ def login(*, port: int = 8750, endpoint: Endpoint = DEFAULT) -> int:
             f"signed in as {made.name}: {made.role} of {made.tenant or 'the mesh'}, until {made.expires_at}"
         )
     )
-    return OK
 
 
-def logout(*, endpoint: Endpoint = DEFAULT) -> int:
+def logout(*, endpoint: Endpoint = DEFAULT) -> None:
     """Remove the token of `collect login` from this computer.
 
     For example:
@@ -62,7 +61,6 @@ def logout(*, endpoint: Endpoint = DEFAULT) -> int:
     """
     for url in target(endpoint.url, None, endpoint.context).urls:
         get_login_file(url).unlink(missing_ok=True)
-    return OK
 
 
 async def _sign_in(client: Client, listener: socket.socket) -> CreatedAccessToken:
@@ -103,7 +101,7 @@ async def _redirected(listener: socket.socket, state: str) -> Mapping[str, str]:
         await runner.cleanup()
 
 
-def open_page(*, endpoint: Endpoint = DEFAULT) -> int:
+def open_page(*, endpoint: Endpoint = DEFAULT) -> None:
     """Open the web page of the mesh in your browser, signed in.
 
     It also prints the link, in case the browser does not open. The link works once, within two minutes.
@@ -115,7 +113,6 @@ def open_page(*, endpoint: Endpoint = DEFAULT) -> int:
     link = call(endpoint, _link)
     print(link)
     show(link)
-    return OK
 
 
 async def _link(client: Client) -> str:

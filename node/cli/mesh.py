@@ -22,7 +22,7 @@ from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, call
 WITHIN = 3.0
 
 
-def cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """Show the nodes of the mesh and its current load.
 
     For example:
@@ -40,7 +40,6 @@ def cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
         emit(answer, rows, output)
     for warning in answer.warnings:
         print(f"warning: {clean(warning)}", file=sys.stderr)
-    return OK
 
 
 def top(

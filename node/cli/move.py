@@ -18,7 +18,7 @@ POLL, STOP_WITHIN = 0.2, 120.0
 
 def move(
     ref: Ref, /, *, to: str, plan: Flag = False, tenant: Tenant = None, endpoint: Endpoint = DEFAULT
-) -> int:
+) -> None:
     """Move a task to another mesh, with its runs, cursor, coverage and dead letters. Its records stay in its sink.
 
     If the command is interrupted, repeat it. For example:
@@ -37,7 +37,6 @@ def move(
         _copy(task, endpoint, other, plan=True)
     for task in tasks:
         print(f"{task.name or task.id}  {f'can move to {to}' if plan else _move(task, endpoint, other)}")
-    return OK
 
 
 def _nodes(endpoint: Endpoint) -> set[str]:
@@ -145,7 +144,7 @@ def export(
     force: Flag = False,
     tenant: Tenant = None,
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Write the published rows of a task to one file, in the format of its sink.
 
     For example:
@@ -168,4 +167,3 @@ def export(
     finally:
         part.unlink(missing_ok=True)
     print(f"{file}: {size:,} bytes")
-    return OK

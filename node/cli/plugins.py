@@ -1,16 +1,18 @@
-"""The commands that show plugins: list a node's plugins, or show one in full."""
+"""The commands for plugins: list those of a node, show one in full, or write a package to start from."""
 
+import re
 import shutil
 import textwrap
 from collections.abc import Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
 from collect_node import Client
-from node.cli.failures import OK, USAGE, Failure
+from node.cli.failures import USAGE, Failure
 from node.cli.output import emit, facts
-from node.cli.session import DEFAULT, Endpoint, Output, call
+from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
 
 if TYPE_CHECKING:
     from plugins.reference import Option
@@ -18,9 +20,14 @@ if TYPE_CHECKING:
 
 ROLES = {"collector": "source", "sink": "sink", "transform": "transform"}
 """Kind of a plugin -> its table in a task file."""
+SHARED = ("README.md", "pyproject.toml", "__init__.py", "tests/__init__.py")
+"""Files of `plugins.starter` that both kinds of packages get."""
+WORDS = {"source": "sink", "Source": "Sink"}
+"""The words to replace in the shared files when the package is for a sink."""
+NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 
 
-def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """List the sources, sinks and transforms that the answering node has, with their options.
 
     For example:
@@ -32,7 +39,6 @@ def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> i
         {"kind": p["kind"], "name": p["name"], "version": p["version"], "options": _options(p)} for p in found
     ]
     emit(found, rows, output)
-    return OK
 
 
 def _options(plugin: dict[str, Any]) -> str:
@@ -45,7 +51,7 @@ def show(
     /,
     *,
     output: Output = "table",
-) -> int:
+) -> None:
     """Show what a plugin does, and all its options. It must be installed here; no node is asked.
 
     For example:
@@ -65,7 +71,6 @@ def show(
         print("\n\n\n".join("\n\n".join(_about(info)) for info in found))
     else:
         emit(found, [row for info in found for row in _rows(info)], output)
-    return OK
 
 
 def _about(info: "PluginInfo") -> Iterator[str]:
@@ -99,3 +104,67 @@ def _rows(info: "PluginInfo") -> Iterator[dict[str, Any]]:
         for option in options:
             words = {name: value.strip("`") for name, value in option._asdict().items() if name != "table"}
             yield {"plugin": info.name, "table": path, **words}
+
+
+def new(
+    name: Annotated[str, Parameter(help="Its name in task files, such as weather-api.")],
+    /,
+    *,
+    sink: Annotated[Flag, Parameter(help="Write a sink, not a source.")] = False,
+) -> None:
+    """Write a package with a working source, its tests, and a task. Change it to read your own system.
+
+    For example:
+
+        collect plugins new weather-api
+        collect plugins new warehouse --sink
+    """
+    _check(name, "sink" if sink else "collector")
+    folder, package = Path(f"collect-{name}"), f"collect_{name.replace('-', '_')}"
+    try:
+        folder.mkdir()
+        for file, text in _files("sink" if sink else "source").items():
+            path = folder / file.replace("plugins.starter", package)
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(
+                text.replace("plugins.starter", package).replace("starter", name), encoding="utf-8"
+            )
+    except FileExistsError:
+        raise Failure(f"{folder} exists already; choose another name, or remove it", USAGE) from None
+    except OSError as error:
+        raise Failure(f"{error.filename}: cannot be written: {error.strerror}") from None
+    print(f"wrote {folder}; now try it:\n\n    cd {folder}\n{_commands(folder)}")
+
+
+def _check(name: str, kind: str) -> None:
+    from plugins.registry import Registry
+
+    if not NAME.fullmatch(name):
+        raise Failure(
+            f"{name!r} is not a valid name for a plugin; use a-z, 0-9 and -, such as weather-api", USAGE
+        )
+    if name in Registry.installed().names(kind):
+        raise Failure(f"there is a plugin {name!r} already; choose another name", USAGE)
+
+
+def _files(role: str) -> dict[str, str]:
+    """The files of the package. `plugins.starter` and `starter` in them stand for the new names."""
+    import plugins.starter
+
+    start = Path(plugins.starter.__file__).parent
+    found = {}
+    for name in SHARED:
+        text = (start / name).read_text(encoding="utf-8")
+        for word, other in WORDS.items() if role == "sink" else ():
+            text = text.replace(word, other)
+        found[f"plugins.starter/{name}" if name == "__init__.py" else name] = text
+    found["task.toml"] = (start / f"{role}.toml").read_text(encoding="utf-8")
+    found[f"plugins.starter/{role}.py"] = (start / f"{role}.py").read_text(encoding="utf-8")
+    found[f"tests/test_{role}.py"] = (start / "tests" / f"test_{role}.py").read_text(encoding="utf-8")
+    return found
+
+
+def _commands(folder: Path) -> str:
+    """The commands in its README, which are the indented lines."""
+    lines = (folder / "README.md").read_text(encoding="utf-8").splitlines()
+    return "\n".join(line for line in lines if line.startswith("    "))

@@ -11,7 +11,7 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.tasks import Run, Shard
-from node.cli.failures import FAILED, OK, Failure, clean
+from node.cli.failures import FAILED, Failure, clean
 from node.cli.output import emit, facts, table
 from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call
 from node.error_summary import causes
@@ -53,7 +53,7 @@ def report(
         Literal["table", "json"], Parameter(name=["-o", "--output"], help="Output format.")
     ] = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Show where the time of a run went, by stage, node and shard, and the errors by cause.
 
     For example:
@@ -65,7 +65,6 @@ def report(
         emit(found, [], output)
     else:
         print("\n\n".join(_sections(found)))
-    return OK
 
 
 async def _gather(client: Client, ref: str, wanted: str | None, tenant: str | None) -> Report:

@@ -7,7 +7,6 @@ from cyclopts import Parameter
 
 from collect_node import Client, ProblemError
 from collect_node.schema.cluster import Allocation, ResourceUse
-from node.cli.failures import OK
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Output, call, seconds_of
 from node.spec.units import duration_text
@@ -17,7 +16,7 @@ Holder = Annotated[str, Parameter(name="holder", help="Your name for the permit.
 Tenant = Annotated[str | None, Parameter(help="The tenant of the key.")]
 
 
-def status(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def status(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """Show the limits of nodes, tenants, tasks and targets, and their use. `collect config set` changes a limit.
 
     For example:
@@ -26,7 +25,6 @@ def status(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
     """
     found = call(endpoint, Client.list_resources)
     emit(found, [_row(use) for use in found], output)
-    return OK
 
 
 def allocate(
@@ -38,7 +36,7 @@ def allocate(
     wait: str = "1m",
     tenant: Tenant = None,
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Take a permit of a target for a program of your own, or renew it. Tasks then have one permit fewer.
 
     For example:
@@ -65,10 +63,9 @@ def allocate(
         f"{key}: {holder} "
         + (f"holds a permit for {duration_text(seconds)}" if seconds else "may send one request")
     )
-    return OK
 
 
-def release(key: Key, holder: Holder, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> int:
+def release(key: Key, holder: Holder, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> None:
     """Give a permit back before it expires.
 
     For example:
@@ -77,7 +74,6 @@ def release(key: Key, holder: Holder, /, *, tenant: Tenant = None, endpoint: End
     """
     call(endpoint, lambda client: client.release_permit(key, holder, tenant=tenant))
     print(f"{key}: {holder} holds no permit now")
-    return OK
 
 
 def _row(use: ResourceUse) -> dict[str, Any]:

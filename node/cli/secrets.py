@@ -15,7 +15,7 @@ from node.cli.session import DEFAULT, Endpoint, Many, Output, call, exit_code
 Name = Annotated[str, Parameter(name="name", help="The name of the secret, as tasks write it.")]
 
 
-def list_secrets(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def list_secrets(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """List the secrets of all nodes, and the hosts that they may go to. Values are never shown.
 
     For example:
@@ -32,7 +32,6 @@ def list_secrets(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> i
         for secret in found
     ]
     emit(found, rows, output)
-    return 0
 
 
 def set_secret(

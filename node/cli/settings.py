@@ -9,7 +9,7 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.cluster import SettingRevision, SettingValue
-from node.cli.failures import OK, USAGE, Failure, clean
+from node.cli.failures import USAGE, Failure, clean
 from node.cli.output import Format, emit, facts
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
 
@@ -18,7 +18,7 @@ Plan = Annotated[Flag, Parameter(help="Check the change and show it, but do not 
 IfRevision = Annotated[int | None, Parameter(help="Change nothing unless the settings are at this revision.")]
 
 
-def list_settings(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def list_settings(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """List all settings, and say how many nodes apply the newest revision.
 
     For example:
@@ -36,10 +36,9 @@ def list_settings(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> 
         ]
         total = len(found.nodes)
         print(f"\nrevision {found.revision}: {total - len(apart)} of {total} nodes{clean(''.join(apart))}")
-    return OK
 
 
-def get(key: Key, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def get(key: Key, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """Show a setting: its value, its default, its meaning, and who changed it when.
 
     For example:
@@ -52,7 +51,6 @@ def get(key: Key, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) 
         print(facts(row))
     else:
         emit(found, [row], output)
-    return OK
 
 
 def set_settings(
@@ -64,7 +62,7 @@ def set_settings(
     if_revision: IfRevision = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Change settings on all nodes, without a restart. If one value is wrong, nothing changes.
 
     For example:
@@ -85,7 +83,7 @@ def set_settings(
         endpoint,
         lambda client: client.change_settings(changes, expires=lasts, plan=plan, if_match=if_revision),
     )
-    return _print_revision(revision, output, plan=plan)
+    _print_revision(revision, output, plan=plan)
 
 
 def unset(
@@ -96,7 +94,7 @@ def unset(
     if_revision: IfRevision = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Reset settings to their defaults.
 
     For example:
@@ -105,7 +103,7 @@ def unset(
     """
     changes = dict.fromkeys((key, *keys))
     revision = call(endpoint, lambda client: client.change_settings(changes, plan=plan, if_match=if_revision))
-    return _print_revision(revision, output, plan=plan)
+    _print_revision(revision, output, plan=plan)
 
 
 def rollback(
@@ -118,7 +116,7 @@ def rollback(
     if_revision: IfRevision = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Give all settings the values that they had at a revision. This makes a new revision.
 
     For example:
@@ -128,7 +126,7 @@ def rollback(
     result = call(
         endpoint, lambda client: client.roll_back_settings(revision, plan=plan, if_match=if_revision)
     )
-    return _print_revision(result, output, plan=plan)
+    _print_revision(result, output, plan=plan)
 
 
 def history(
@@ -137,7 +135,7 @@ def history(
     *,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """List the last 100 revisions: who changed what, and when.
 
     For example:
@@ -146,18 +144,16 @@ def history(
     """
     found = call(endpoint, lambda client: client.list_setting_revisions(key))
     emit(found, [row for revision in found for row in _rows(revision) if key in (None, row["key"])], output)
-    return OK
 
 
-def _print_revision(revision: SettingRevision, output: Format, *, plan: bool) -> int:
+def _print_revision(revision: SettingRevision, output: Format, *, plan: bool) -> None:
     if output != "table":
         emit(revision, _rows(revision), output)
-        return OK
+        return
     for row in _rows(revision):
         print(clean(f"{row['key']}: {row['before']} -> {row['after']}"))
     summary = f"revision {revision.revision}" + (f", until {revision.until}" if revision.until else "")
     print(summary if revision.changes and not plan else "nothing was changed", file=sys.stderr)
-    return OK
 
 
 def _value(text: str) -> Any:

@@ -9,7 +9,7 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.tasks import NO_NODE, QUARANTINED, ForecastRange, Run, Task, TaskPage
-from node.cli.failures import OK, USAGE, Failure, clean
+from node.cli.failures import USAGE, Failure, clean
 from node.cli.output import colourful, emit, facts, table
 from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, Ref, Tenant, call, confirm
 from node.error_summary import causes
@@ -34,7 +34,7 @@ def list_tasks(
     limit: int = 100,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """List tasks.
 
     For example:
@@ -63,7 +63,6 @@ def list_tasks(
     if last.missing:
         slots = f"{len(last.missing)} slots ({', '.join(last.missing[:10])})"
         print(f"tasks may be missing: no node answered for {slots}", file=sys.stderr)
-    return OK
 
 
 async def _fetch(client: Client, limit: int, filters: dict[str, Any]) -> tuple[list[Task], TaskPage]:
@@ -92,7 +91,7 @@ def show(
     tenant: Tenant = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Show one task: its state, runs, shards, coverage or specification.
 
     If the task has `sinks`, it shows the state of each. For example:
@@ -114,7 +113,6 @@ def show(
         if len(parts) > 1:
             print(f"\n{part}:" if part != parts[0] else f"{part}:")
         PARTS[part](ref, tenant, output, endpoint)
-    return OK
 
 
 def _show_task(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
@@ -131,7 +129,7 @@ def _show_task(ref: str, tenant: str | None, output: Output, endpoint: Endpoint)
 
 def _show_spec(ref: str, tenant: str | None, _output: Output, endpoint: Endpoint) -> None:
     task = call(endpoint, lambda client: client.get_task(ref, tenant=tenant))
-    print(msgspec.json.format(msgspec.json.encode(task.spec), indent=2).decode())
+    emit(task.spec, [], "json")
 
 
 def _show_runs(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
@@ -163,7 +161,7 @@ def why(
     tenant: Tenant = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Explain why a task does or does not progress.
 
     For example:
@@ -177,13 +175,12 @@ def why(
             [{"task": answer.task, "state": answer.state, "reason": r} for r in answer.reasons],
             output,
         )
-        return OK
+        return
     print(facts({"task": answer.task, "state": answer.state}, colour=colourful()))
     for reason in answer.reasons:
         print(f"- {clean(reason)}")
     if any(node["reasons"] for node in answer.nodes):
         print(table([{"node": n["name"], "why not": ", ".join(n["reasons"]) or None} for n in answer.nodes]))
-    return OK
 
 
 def errors(
@@ -196,7 +193,7 @@ def errors(
     tenant: Tenant = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Show the errors of a task, one line for each cause, or its dead letters.
 
     For example:
@@ -211,18 +208,19 @@ def errors(
         yes: Do not ask before discarding.
     """
     if discard:
-        return _discard_letters(ref, tenant, endpoint, yes=yes)
+        _discard_letters(ref, tenant, endpoint, yes=yes)
+        return
     if dead_letters:
-        return _print_letters(ref, tenant, output, endpoint)
+        _print_letters(ref, tenant, output, endpoint)
+        return
     found = call(endpoint, lambda client: client.list_errors(ref, tenant=tenant))
     if output == "table":
         print("\n".join(map(clean, causes(found))) or "no errors")
     else:
         emit(found, [_error_row(msgspec.to_builtins(entry)) for entry in found], output)
-    return OK
 
 
-def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, yes: bool) -> int:
+def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, yes: bool) -> None:
     task = call(endpoint, lambda client: client.get_task(ref, tenant=tenant))
     if task.dead_letters and not yes:
         confirm(
@@ -230,10 +228,9 @@ def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, yes: b
         )
     call(endpoint, lambda client: client.discard_dead_letters(task.id))
     print(f"dead letters discarded: {task.dead_letters:,}")
-    return OK
 
 
-def _print_letters(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> int:
+def _print_letters(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
     """Print dead letters as JSON lines unless another format is asked for, so that they can be edited."""
 
     async def fetch(client: Client) -> list[Any]:
@@ -250,7 +247,6 @@ def _print_letters(ref: str, tenant: str | None, output: Output, endpoint: Endpo
     emit(
         letters, [msgspec.to_builtins(letter) for letter in letters], "jsonl" if output == "table" else output
     )
-    return OK
 
 
 def emit_tasks(tasks: list[Task], output: Output) -> None:

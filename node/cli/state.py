@@ -12,12 +12,12 @@ from collect_node import Client
 from collect_node.client.tokens import get_token_folder
 from collect_node.schema.tasks import Coverage, Task
 from node.cli.control import Yes
-from node.cli.failures import OK, USAGE, Failure
+from node.cli.failures import USAGE, Failure
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, confirm, parse_value
 
 
-def get(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> int:
+def get(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> None:
     """Print the state of a task as JSON: its cursor, and the ranges that it has collected.
 
     For example:
@@ -25,7 +25,6 @@ def get(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> 
         collect state get orders > orders.json
     """
     emit(call(endpoint, lambda client: client.get_coverage(ref, tenant=tenant)), [], "json")
-    return OK
 
 
 def set_cursor(
@@ -37,7 +36,7 @@ def set_cursor(
     tenant: Tenant = None,
     yes: Yes = False,
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Move the cursor of an incremental task. Its next run continues from there.
 
     Published records stay. If you move the cursor back, a sink without a key gets records twice. For example:
@@ -57,10 +56,9 @@ def set_cursor(
         confirm(f"move the cursor of {ref} from {before.cursor!r} to {value!r}?")
     _change_state(endpoint, before, lambda client: client.set_cursor(before.task, value))
     print(f"{ref}: cursor: {before.cursor!r} -> {value!r}")
-    return OK
 
 
-def reset(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoint: Endpoint = DEFAULT) -> int:
+def reset(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoint: Endpoint = DEFAULT) -> None:
     """Make a task forget its cursor and its ranges. Its next run collects everything, and replaces the result.
 
     For example:
@@ -72,7 +70,6 @@ def reset(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoint: End
         confirm(f"let the next run of {ref} start over, and replace everything it has collected?")
     _change_state(endpoint, before, lambda client: client.reset_state(before.task))
     print(f"{ref}: the next run starts over; `collect run {ref}` starts it now")
-    return OK
 
 
 def _change_state(endpoint: Endpoint, before: Coverage, change: Callable[[Client], Awaitable[Task]]) -> None:

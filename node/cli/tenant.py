@@ -7,7 +7,7 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.access import GRANTS, QUOTAS, Tenant, TenantPolicy
-from node.cli.failures import OK, USAGE, Failure
+from node.cli.failures import USAGE, Failure
 from node.cli.output import emit, facts
 from node.cli.session import DEFAULT, Endpoint, Output, call, parse_value
 from node.spec.tenant_grants import own_folder
@@ -17,7 +17,7 @@ Name = Annotated[str, Parameter(name="name", help="The name of the tenant.")]
 Change = Annotated[str, Parameter(name="key=value", help=f"The keys: {', '.join(KEYS)}.")]
 
 
-def create(name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def create(name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """Create a tenant. Its new tasks use only its own folder, its own secrets and public addresses.
 
     For example:
@@ -25,10 +25,10 @@ def create(name: Name, /, *changes: Change, output: Output = "table", endpoint: 
         collect tenant create sales weight=3 tasks=1000 bytes_per_day=50GB
     """
     policy = _parse_policy(changes, TenantPolicy)
-    return _print(call(endpoint, lambda client: client.create_tenant(name, policy)), output)
+    _print(call(endpoint, lambda client: client.create_tenant(name, policy)), output)
 
 
-def change(name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def change(name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """Change what a tenant may use. `none` removes a quota or empties a list, and `+=` adds to a list.
 
     For example:
@@ -39,20 +39,20 @@ def change(name: Name, /, *changes: Change, output: Output = "table", endpoint: 
     if not changes:
         raise Failure(f"name at least one change, such as: collect tenant set {name} weight=3", USAGE)
     policy = _parse_policy(changes, lambda: call(endpoint, lambda client: client.get_tenant(name)).policy)
-    return _print(call(endpoint, lambda client: client.update_tenant(name, policy)), output)
+    _print(call(endpoint, lambda client: client.update_tenant(name, policy)), output)
 
 
-def show(name: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def show(name: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """Show what a tenant may use, and what it uses.
 
     For example:
 
         collect tenant show sales
     """
-    return _print(call(endpoint, lambda client: client.get_tenant(name)), output)
+    _print(call(endpoint, lambda client: client.get_tenant(name)), output)
 
 
-def list_tenants(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def list_tenants(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """List the tenants, with their quotas and their use.
 
     For example:
@@ -61,10 +61,9 @@ def list_tenants(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> i
     """
     found = call(endpoint, Client.list_tenants)
     emit(found, [_row(tenant) for tenant in found], output)
-    return OK
 
 
-def delete(name: Name, *, endpoint: Endpoint = DEFAULT) -> int:
+def delete(name: Name, *, endpoint: Endpoint = DEFAULT) -> None:
     """Delete a tenant that has no tasks, and revoke its tokens. Its folder and its secrets stay.
 
     For example:
@@ -72,7 +71,6 @@ def delete(name: Name, *, endpoint: Endpoint = DEFAULT) -> int:
         collect tenant delete sales
     """
     print(f"{call(endpoint, lambda client: client.delete_tenant(name)).name}: deleted")
-    return OK
 
 
 def _parse_policy(changes: tuple[str, ...], current: Callable[[], TenantPolicy]) -> dict[str, Any]:
@@ -92,14 +90,13 @@ def _parse_policy(changes: tuple[str, ...], current: Callable[[], TenantPolicy])
     return policy
 
 
-def _print(tenant: Tenant, output: Output) -> int:
+def _print(tenant: Tenant, output: Output) -> None:
     if output == "table":
         folder = None if tenant.name == "default" else own_folder(tenant.name)
         grants = {key: ", ".join(getattr(tenant.policy, key)) or None for key in GRANTS}
         print(facts({**_row(tenant), "folder": folder, **grants, "held": tenant.held}))
     else:
         emit(tenant, [_row(tenant)], output)
-    return OK
 
 
 def _row(tenant: Tenant) -> dict[str, Any]:

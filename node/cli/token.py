@@ -9,7 +9,7 @@ from collect_node import Client
 from collect_node.client import tokens
 from collect_node.schema.access import JoinToken, Revocation
 from node.cli.contexts import target
-from node.cli.failures import FAILED, OK, Failure
+from node.cli.failures import FAILED, Failure
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
 
@@ -18,7 +18,7 @@ Name = Annotated[
 ]
 
 
-def api(*, endpoint: Endpoint = DEFAULT) -> int:
+def api(*, endpoint: Endpoint = DEFAULT) -> None:
     """Print the token of the API, for other programs. It works on all nodes of the mesh.
 
     For example, to use it with curl:
@@ -34,7 +34,6 @@ def api(*, endpoint: Endpoint = DEFAULT) -> int:
             FAILED,
         )
     print(found)
-    return OK
 
 
 def join(
@@ -43,7 +42,7 @@ def join(
     uses: Annotated[int, Parameter(help="How many nodes can join with it; at most 100.")] = 1,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Create a one-time token, and print the command that starts a new node with it.
 
     For example:
@@ -57,10 +56,9 @@ def join(
         print(f"token {issued.id}: for {nodes}, until {issued.expires_at}", file=sys.stderr)
     else:
         emit(issued, [{**_row(issued), "command": issued.command}], output)
-    return OK
 
 
-def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """List the one-time tokens: open, used, expired and withdrawn.
 
     For example:
@@ -69,7 +67,6 @@ def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> in
     """
     found = call(endpoint, Client.list_join_tokens)
     emit(found, [_row(token) for token in found], output)
-    return OK
 
 
 def withdraw(
@@ -79,7 +76,7 @@ def withdraw(
     *,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Withdraw a one-time token. Nodes that joined with it stay.
 
     For example:
@@ -88,10 +85,9 @@ def withdraw(
     """
     answer = call(endpoint, lambda client: client.withdraw_join_token(token))
     emit(answer, [_row(answer)], output)
-    return OK
 
 
-def rotate(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def rotate(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """Replace the key of the mesh. Nodes stay; old key files and tokens stop working.
 
     For example:
@@ -100,7 +96,6 @@ def rotate(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
     """
     key = call(endpoint, Client.rotate_key)
     emit(key, [{"mesh": key.mesh, "generation": key.generation}], output)
-    return OK
 
 
 def revoke_node(
@@ -109,7 +104,7 @@ def revoke_node(
     keep_key: Annotated[Flag, Parameter(help="Do not rotate the key.")] = False,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,
-) -> int:
+) -> None:
     """Shut a node out of the mesh, for example a stolen one.
 
     The key of the mesh is rotated too, because the node knows it. For example:
@@ -118,10 +113,9 @@ def revoke_node(
     """
     answer = call(endpoint, lambda client: client.revoke_node(node, keep_key=keep_key))
     emit(answer, [_verdict(answer)], output)
-    return OK
 
 
-def readmit_node(node: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def readmit_node(node: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """Let a node back in that was shut out.
 
     For example:
@@ -130,10 +124,9 @@ def readmit_node(node: Name, *, output: Output = "table", endpoint: Endpoint = D
     """
     answer = call(endpoint, lambda client: client.readmit_node(node))
     emit(answer, [_verdict(answer)], output)
-    return OK
 
 
-def revoked(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def revoked(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
     """List the nodes that are shut out.
 
     For example:
@@ -142,7 +135,6 @@ def revoked(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
     """
     found = call(endpoint, Client.list_revoked_nodes)
     emit(found, [_verdict(verdict) for verdict in found], output)
-    return OK
 
 
 def _row(token: JoinToken) -> dict[str, Any]:

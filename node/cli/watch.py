@@ -4,14 +4,18 @@ import asyncio
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import closing
 from datetime import timedelta
 from time import monotonic
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from collect_node import Client, ProblemError, Unreachable
 from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.failures import FAILED, OK, PARTLY, USAGE, Failure, choose_exit_code, clean, problem_text
 from node.cli.session import DEFAULT, Endpoint, Ids, Ref, Tenant, call, seconds_of
+
+if TYPE_CHECKING:
+    from rich.progress import Progress, TaskID
 
 POLL = 0.5
 """Seconds between two requests for a task."""
@@ -66,19 +70,15 @@ def wait(
 async def follow(client: Client, refs: Sequence[str], *, tenant: str | None) -> int:
     """Show the progress of the tasks until all have ended. Returns the exit code."""
     await client.get_cluster()
-    live = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
-    display = Bars() if live else Lines()
     last: list[Task] = []
     last_answer = monotonic()
-    try:
+    with closing(Bars() if can_draw_bars() else Lines()) as display:
         while not last or any(task.state not in TERMINAL for task in last):
             last, trouble = await _poll(client, refs, tenant, last, monotonic() - last_answer)
             last_answer = last_answer if trouble else monotonic()
             display.update(last, trouble)
             if any(task.state not in TERMINAL for task in last) or not last:
                 await asyncio.sleep(POLL)
-    finally:
-        display.close()
     states = {task.state for task in last}
     return choose_exit_code(failed=bool(states & {"failed", "cancelled"}), partly="partial" in states)
 
@@ -138,6 +138,23 @@ def line(task: Task) -> str:
     return "  ".join(filter(None, parts))
 
 
+def can_draw_bars() -> bool:
+    return sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
+
+
+def start_progress(*columns: str) -> "Progress":
+    """Start a display of progress bars. Each row has a description, a bar, these columns, and its field `figures`."""
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn
+
+    name, *rest = (
+        TextColumn(text, markup=False) for text in ("{task.description}", *columns, "{task.fields[figures]}")
+    )
+    progress = Progress(name, BarColumn(), *rest, console=Console(highlight=False), refresh_per_second=4)
+    progress.start()
+    return progress
+
+
 class Lines:
     """Without a terminal: prints a line when a state changes, and every `QUIET` seconds."""
 
@@ -160,18 +177,8 @@ class Bars:
     """On a terminal: one progress bar per task."""
 
     def __init__(self) -> None:
-        from rich.console import Console
-        from rich.progress import BarColumn, Progress, TaskID, TextColumn
-
-        self.progress = Progress(
-            TextColumn("{task.description}", markup=False),
-            BarColumn(),
-            TextColumn("{task.fields[figures]}", markup=False),
-            console=Console(highlight=False),
-            refresh_per_second=4,
-        )
+        self.progress = start_progress()
         self.rows: dict[str, TaskID] = {}
-        self.progress.start()
 
     def update(self, tasks: Sequence[Task], trouble: str | None) -> None:
         for task in tasks:

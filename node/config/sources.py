@@ -119,11 +119,8 @@ def _unknown(key: str, known: Sequence[str]) -> str:
         near = difflib.get_close_matches(_shape(key), names, n=1, cutoff=0.0)[0]
         return f"is unknown; the nearest key is {near}"
     near_keys = difflib.get_close_matches(key, known, n=1, cutoff=0.5)
-    return (
-        f"is unknown; the nearest key is {near_keys[0]}"
-        if near_keys
-        else f"is unknown; sections: {', '.join(sections)}"
-    )
+    hint = f"the nearest key is {near_keys[0]}" if near_keys else f"sections: {', '.join(sections)}"
+    return f"is unknown; {hint}"
 
 
 def _from_file(
@@ -134,36 +131,24 @@ def _from_file(
     try:
         with path.open("rb") as file:
             data = file.read(MAX_FILE + 1)
-        if len(data) > MAX_FILE:
-            items.append(
-                ConfigItem(
-                    where=str(path), key="", message="is larger than 1 MiB, so it is not a configuration file"
-                )
-            )
-            return []
-        text = data.decode("utf-8-sig")
-        table = tomllib.loads(text)
+        if len(data) <= MAX_FILE:
+            text = data.decode("utf-8-sig")
+            values, lines = _flatten(tomllib.loads(text), sections), _lines(text)
+            return [
+                (key, Entry(raw, _place(path, key, lines), path.absolute().parent)) for key, raw in values
+            ]
+        message = "is larger than 1 MiB, so it is not a configuration file"
     except OSError as error:
-        items.append(ConfigItem(where=str(path), key="", message=f"cannot be read: {error.strerror}"))
+        message = f"cannot be read: {error.strerror}"
     except UnicodeDecodeError as error:
-        items.append(ConfigItem(where=str(path), key="", message=f"is not UTF-8 text (byte {error.start})"))
+        message = f"is not UTF-8 text (byte {error.start})"
     except tomllib.TOMLDecodeError as error:
-        items.append(_syntax(path, str(error)))
+        message = f"is not valid TOML: {error}"
     except (ValueError, RecursionError) as error:
-        items.append(_syntax(path, f"a number is too long, or brackets are nested too deeply ({error})"))
-    else:
-        lines = _lines(text)
-        return [
-            (key, Entry(raw, _place(path, key, lines), path.absolute().parent))
-            for key, raw in _flatten(table, sections)
-        ]
+        message = f"is not valid TOML: a number is too long, or brackets are nested too deeply ({error})"
+    line = re.search(r"\(at line (\d+), column \d+\)", message)
+    items.append(ConfigItem(where=f"{path}:{line[1]}" if line else str(path), key="", message=message))
     return []
-
-
-def _syntax(path: Path, message: str) -> ConfigItem:
-    match = re.search(r"\(at line (\d+), column (\d+)\)", message)
-    where = f"{path}:{match[1]}" if match else str(path)
-    return ConfigItem(where=where, key="", message=f"is not valid TOML: {message}")
 
 
 def _flatten(table: Mapping[str, Any], sections: Container[str]) -> list[tuple[str, Any]]:

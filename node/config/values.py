@@ -172,36 +172,32 @@ def number(low: float, high: float) -> Parser:
     return parse
 
 
-def memory(raw: Any, _base: Path) -> int:
+def _parse_amount(raw: Any, parse: Callable[[Any], float], *kinds: type) -> float:
+    """Parse text, or a number of one of these kinds. Return -1 if it is invalid."""
+    with contextlib.suppress(ValueError):
+        return parse(raw) if type(raw) in (str, *kinds) else -1
+    return -1
+
+
+def memory(raw: Any, _base: Path) -> float:
     """Parse a size into bytes. 0 stands for a default that depends on the host."""
-    try:
-        value = size(raw) if isinstance(raw, str | int) and not isinstance(raw, bool) else -1
-    except ValueError:
-        value = -1
-    if value and value < LEAST_MEMORY:
+    if (value := _parse_amount(raw, size, int)) and value < LEAST_MEMORY:
         raise ValueError(f'0, or a size of at least {LEAST_MEMORY >> 20} MiB, such as "2GiB"')
     return value
 
 
-def positive_size(raw: Any, _base: Path) -> int:
+def positive_size(raw: Any, _base: Path) -> float:
     """Parse a size into bytes."""
-    with contextlib.suppress(ValueError):
-        if isinstance(raw, str | int) and not isinstance(raw, bool) and (value := size(raw)) > 0:
-            return value
-    raise ValueError('a size above 0, such as "10GiB"')
+    if (value := _parse_amount(raw, size, int)) <= 0:
+        raise ValueError('a size above 0, such as "10GiB"')
+    return value
 
 
-def period(least: float) -> Callable[[Any, Path], float]:
+def period(least: float) -> Parser:
     """Parse a duration into seconds. `least`: the shortest one allowed, in seconds."""
 
     def parse(raw: Any, _base: Path) -> float:
-        try:
-            value = (
-                duration(raw) if isinstance(raw, str | int | float) and not isinstance(raw, bool) else -1.0
-            )
-        except ValueError:
-            value = -1.0
-        if value < least:
+        if (value := _parse_amount(raw, duration, int, float)) < least:
             raise ValueError(f"{DURATION_FORM}, at least {least:g} s")
         return value
 
@@ -275,10 +271,6 @@ def path(raw: Any, base: Path) -> Path | None:
         raise ValueError("a path; that user has no known home folder here") from None
 
 
-def existing_file(raw: Any, base: Path) -> Path | None:
-    return _file(raw, base, pipe=False)
-
-
 def authorities(raw: Any, base: Path) -> Path | None:
     """Parse the name of a file with certificates in PEM."""
     file = existing_file(raw, base)
@@ -292,10 +284,10 @@ def authorities(raw: Any, base: Path) -> Path | None:
 
 def file_or_pipe(raw: Any, base: Path) -> Path | None:
     """Parse the path of a file that is read once, so it may be a pipe: `--key-file <(...)`."""
-    return _file(raw, base, pipe=True)
+    return existing_file(raw, base, pipe=True)
 
 
-def _file(raw: Any, base: Path, *, pipe: bool) -> Path | None:
+def existing_file(raw: Any, base: Path, *, pipe: bool = False) -> Path | None:
     value: Path | None = path(raw, base)
     if value is not None:
         mode = _mode(value, "a file that exists")
