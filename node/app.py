@@ -302,7 +302,6 @@ class App:
         make_services(self._services, host)
         app = create_app(
             [route for service in host.services for route in service.list_routes()],
-            [part for service in host.services for part in service.parts],
             node_id=self.me,
             version=self.version,
             guards=[self.api_token.check, *(guard for service in host.services for guard in service.guards)],

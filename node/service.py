@@ -19,7 +19,7 @@ from gossip.identity import NodeId
 from gossip.member import State
 from node.api.app import Guard, Witness
 from node.api.route import Route, find_routes
-from node.calls import Call, find_handlers
+from node.calls import Call, CallHandler, find_handlers
 from node.config.config import Config
 from node.config.setting import Setting
 from node.core.machine import Core
@@ -31,7 +31,7 @@ from node.execution.secrets import Secrets
 from node.execution.watchdog import MemoryLimits
 from node.membership.membership import Membership
 from node.problems import Refused
-from node.runtime.calls import NoAnswer, Operation, Rpc
+from node.runtime.calls import NoAnswer, Rpc
 from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
 from node.runtime.health import NodeHealth
@@ -166,11 +166,9 @@ class Service:
 
     tag: ClassVar[str]
     route_owners: Sequence[object] = ()
-    routes: ClassVar[Sequence[Route]] = ()
     settings: ClassVar[Sequence[Setting[Any]]] = ()
     commons: ClassVar[Sequence[type[Commons[Any]]]] = ()
-    parts: Sequence[object] = ()
-    calls: Mapping[str, Operation] = MappingProxyType({})
+    calls: Mapping[str, CallHandler] = MappingProxyType({})
     guards: Sequence[Guard] = ()
     witnesses: Sequence[Witness] = ()
     checks: Sequence[SubmitCheck] = ()
@@ -180,10 +178,7 @@ class Service:
 
     def list_routes(self) -> list[Route]:
         """List the HTTP operations of the service and of its `route_owners`."""
-        return [
-            *self.routes,
-            *(route for owner in (self, *self.route_owners) for route in find_routes(owner)),
-        ]
+        return [route for owner in (self, *self.route_owners) for route in find_routes(owner)]
 
     async def metrics(self) -> Iterable[Metric]:
         """This service's metrics for `GET /metrics`."""
@@ -203,7 +198,7 @@ class Service:
 
 def make_services(kinds: Iterable[type[Service]], host: Host) -> None:
     """Make the services, and answer the calls of other nodes. Raises ValueError if two share the name of a call."""
-    calls: dict[str, Operation] = {**find_handlers(host.locks)}
+    calls = find_handlers(host.locks)
     for kind in kinds:
         host.settings.declare(kind.settings)
         service = kind(host)

@@ -11,8 +11,8 @@ from typing import Any
 from aiohttp import web
 
 from collect_node.schema.access import ROLES
-from node.api.context import Caller
-from node.api.route import Route, own_tenant
+from node.api.context import Caller, get_caller
+from node.api.route import Route
 from node.problems import Refused, refuse
 from node.security.access_tokens import PREFIX, AccessTokens, is_damaged, verifier_of
 
@@ -82,7 +82,7 @@ def require_role(caller: Caller, route: Route) -> None:
 
 def require_scope(request: web.Request, route: Route) -> None:
     """Raises Refused 403 if a tenant's token asks for the whole mesh, or names another tenant."""
-    own = own_tenant(request)
+    own = get_caller(request).tenant
     if own is None:
         return
     if route.scope == "mesh":

@@ -13,7 +13,7 @@ from node.api.connections import CONNECTIONS, ConnectionLimits
 from node.api.context import CONTEXT, Context, get_request_id
 from node.api.openapi import OpenApiRoutes
 from node.api.response import ENCODER, PROBLEM
-from node.api.route import PARTS, ROUTES, Route
+from node.api.route import ROUTES, Route
 from node.api.sessions import SESSIONS, Sessions
 from node.problems import Refused, problem
 
@@ -118,16 +118,13 @@ MAX_BODY = 1024 * 1024
 
 def create_app(
     routes: Iterable[Route],
-    parts: Iterable[object],
     *,
     node_id: str,
     version: str,
     guards: Sequence[Guard] = (),
     witnesses: Sequence[Witness] = (),
 ) -> web.Application:
-    """Build the application from these routes. `parts`: the objects that their handlers ask for. `guards`: may refuse
-    any request.
-    `witnesses`: see each answer.
+    """Build the application from these routes. `guards`: may refuse any request. `witnesses`: see each answer.
 
     Raises ValueError if two routes have the same method and path.
     """
@@ -152,7 +149,6 @@ def create_app(
         middlewares=[problem_middleware(limits, guards, witnesses)], client_max_size=MAX_BODY
     )
     app[CONTEXT], app[CONNECTIONS], app[SESSIONS] = Context(node_id=node_id), limits, Sessions()
-    app[PARTS] = {type(each): each for each in parts}
     app.on_response_prepare.append(add_headers)
     app.on_shutdown.append(_close)
     app[ROUTES] = {

@@ -1,7 +1,6 @@
 """/openapi.json: the API's own description, made from the routes and the structs that the handlers use."""
 
 import functools
-import inspect
 from collections.abc import Iterable, Sequence
 from http import HTTPStatus
 from typing import Any
@@ -97,9 +96,8 @@ def _operation(route: Route, known: dict[str, Any]) -> dict[str, Any]:
         "security": [] if route.open else [{"token": [route.role]}],
         "x-scope": "shared" if route.open else route.scope,
     }
-    doc = route.signature.description if route.signature else inspect.getdoc(route.handler)
-    if doc:
-        operation["description"] = doc
+    if route.signature.description:
+        operation["description"] = route.signature.description
     if route.body is not None:
         content = {media: {"schema": known[repr(route.body)]} for media in route.media}
         operation["requestBody"] = {"required": route.body_required, "content": content}

@@ -4,7 +4,6 @@ Also defines the request bodies other than tasks.
 """
 
 import asyncio
-import re
 import uuid
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -14,7 +13,7 @@ from msgspec import Meta
 
 from collect_node.schema.spec import Limits, Name, Retry, Seconds
 from node.api.connections import CONNECTIONS, FREE
-from node.api.context import Caller, get_caller
+from node.api.context import Caller
 from node.api.response import TOML
 from node.api.signature import From, Param
 from node.problems import bad_parameter, invalid, refuse
@@ -30,9 +29,6 @@ BODY_TIMEOUT = 30.0
 """Seconds allowed for a body to arrive, so that a slow sender cannot hold resources for long."""
 MAX_LIMIT = 1000
 """Maximum items on one page."""
-
-_KEY = re.compile(r"[\x21-\x7e]{1,128}")
-_TRUE = {"true": True, "1": True, "false": False, "0": False}
 
 
 async def read_body(request: web.Request) -> bytes:
@@ -102,57 +98,6 @@ def check_parameters(request: web.Request, *known: str) -> None:
             guess = nearest(name, known)
             hint = f"; did you mean {guess!r}?" if guess else ""
             raise bad_parameter(name, f"unknown parameter{hint}", allowed=sorted(known))
-
-
-def parameter_int(request: web.Request, name: str, *, low: int, high: int) -> int | None:
-    """A whole number within [low, high]; None if the parameter is absent."""
-    text = request.query.get(name)
-    if text is None:
-        return None
-    if not (text.isascii() and text.isdigit() and len(text) < 20 and low <= int(text) <= high):
-        raise bad_parameter(name, f"must be a whole number from {low} to {high}", value=text[:64])
-    return int(text)
-
-
-def parameter_flag(request: web.Request, name: str) -> bool:
-    """A boolean; absent is false."""
-    text = request.query.get(name, "false").lower()
-    if text not in _TRUE:
-        raise bad_parameter(name, "must be true or false", value=text[:64], allowed=sorted(_TRUE))
-    return _TRUE[text]
-
-
-def if_match(request: web.Request) -> int | None:
-    """The revision of If-Match; None if it is absent or "*"."""
-    text = request.headers.get("If-Match", "*").strip().removeprefix("W/").strip('"')
-    if text == "*":
-        return None
-    if not (text.isascii() and text.isdigit() and len(text) < 20):
-        raise bad_parameter("If-Match", "must be the ETag of an earlier answer", value=text[:64])
-    return int(text)
-
-
-def idempotency_key(request: web.Request) -> str:
-    """The request's Idempotency-Key, or a new one if the client sent none."""
-    return given_key(request) or uuid.uuid4().hex
-
-
-def given_key(request: web.Request) -> str | None:
-    """The Idempotency-Key that the client sent."""
-    key = request.headers.get("Idempotency-Key")
-    if key is not None and not _KEY.fullmatch(key):
-        raise bad_parameter("Idempotency-Key", "must be 1 to 128 visible ASCII characters")
-    return key
-
-
-def ref_of(request: web.Request) -> str:
-    """The task named in the path: an id, a unique prefix of one, or a name."""
-    return request.match_info["id"]
-
-
-def tenant_of(request: web.Request) -> str | None:
-    """The tenant that the request is limited to, by its token or by its parameter. None: all tenants."""
-    return get_caller(request).tenant or request.query.get("tenant")
 
 
 _REVISION = Param(

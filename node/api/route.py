@@ -8,14 +8,13 @@ import dataclasses
 import functools
 import inspect
 import re
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Annotated, Any, Literal, Protocol, TypedDict, TypeVar, Unpack, cast, get_args, get_origin
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, Literal, Protocol, TypedDict, TypeVar, Unpack, get_args, get_origin
 
 import msgspec
 from aiohttp import web
 
 from collect_node.schema.access import Role
-from node.api.context import get_caller
 from node.api.request import Nothing, check_parameters, read_table
 from node.api.response import JSON, NDJSON, Reply, json_answer, list_answer
 from node.api.signature import Param, RequestSignature
@@ -73,7 +72,7 @@ class Route:
     method: str
     path: str
     handler: Endpoint
-    signature: RequestSignature | None = None
+    signature: RequestSignature
     name: str
     about: str
     tag: str = ""
@@ -93,8 +92,6 @@ class Route:
 
     async def answer_request(self, request: web.Request) -> web.StreamResponse:
         """Read the arguments, call the method, and encode its result."""
-        if self.signature is None:
-            return cast("web.StreamResponse", await self.handler(request))
         if request.query and self.strict:
             check_parameters(request, *(param.name for param in self.parameters if param.where == "query"))
         arguments = self.signature.read_arguments(request)
@@ -209,31 +206,3 @@ ROUTES = web.AppKey("routes", dict[web.AbstractRoute, Route])
 def route_of(request: web.Request) -> Route | None:
     """Return the request's route, or None if no route matches its path and method."""
     return request.app[ROUTES].get(request.match_info.route)
-
-
-# ---- routes that are not yet declared by a decorator
-
-T = TypeVar("T")
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-PARTS = web.AppKey("parts", Mapping[type, object])
-
-
-def Parameter(name: str, about: str, shape: Any = str, where: Any = "query", required: bool = False) -> Param:  # noqa: N802, FBT001, FBT002 - replaces a class
-    return Param(about, name, where, shape, required=required)
-
-
-TENANT = Parameter("tenant", "The tenant of a task that is given by its name.")
-IF_MATCH = Parameter(
-    "If-Match", "The revision.", Annotated[str, msgspec.Meta(pattern=r'^(\*|(W/)?"[0-9]{1,19}")$')], "header"
-)
-KEY = Parameter(
-    "Idempotency-Key", "The key.", Annotated[str, msgspec.Meta(pattern=r"^[!-~]{1,128}$")], "header"
-)
-
-
-def own_tenant(request: web.Request) -> str | None:
-    return get_caller(request).tenant
-
-
-def part(request: web.Request, kind: type[T]) -> T:
-    return cast("T", request.app[PARTS][kind])

@@ -6,9 +6,9 @@ is alive. A read is answered in the caller's region if that has a copy, which ma
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast
 
 import msgspec
 from structlog import get_logger
@@ -26,8 +26,6 @@ log = get_logger(__name__)
 
 T = TypeVar("T")
 
-Operation = Callable[[dict[str, Any]], Awaitable[Any]] | CallHandler
-
 
 class NoAnswer(Exception):
     """The node did not answer in time. Whether it did what it was asked is unknown."""
@@ -39,71 +37,55 @@ class Rpc:
     def __init__(self, me: NodeId, send: Callable[[NodeId, messages.Call | Answer], bool]) -> None:
         self.me = me
         self._send = send
-        self._operations: Mapping[str, Operation] = {}
+        self._handlers: Mapping[str, CallHandler] = {}
         self._serving = asyncio.Event()
         self._waiting: dict[int, tuple[NodeId, asyncio.Future[Any]]] = {}
         self._next = 0
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def serve(self, operations: Mapping[str, Operation]) -> None:
+    def serve(self, handlers: Mapping[str, CallHandler]) -> None:
         """Answer these calls from now on. Calls that arrived before are answered now."""
-        self._operations = operations
+        self._handlers = handlers
         self._serving.set()
 
-    @overload
-    async def call(self, to: NodeId, call: Call[T], *, timeout: float) -> T: ...  # noqa: ASYNC109
-    @overload
-    async def call(self, to: NodeId, call: str, arguments: dict[str, Any], *, timeout: float) -> Any: ...  # noqa: ASYNC109
-    async def call(self, to: NodeId, call: Any, arguments: Any = None, *, timeout: float) -> Any:  # noqa: ASYNC109
+    async def call(self, to: NodeId, call: Call[T], *, timeout: float) -> T:  # noqa: ASYNC109
         """Return the node's answer. This node answers itself directly. Raises NoAnswer, or the node's Refused."""
-        if isinstance(call, str):
-            if to == self.me:
-                return _plain(await self._answer_encoded(call, arguments))
-            return await self._exchange(to, call, arguments, timeout)
+        answer: T
         if to == self.me:
-            handler = self._find_handler(call.wire_name)
-            if isinstance(handler, CallHandler):
-                return await handler.answer(call)
-            return msgspec.convert(_plain(await handler(_plain(call))), call.answer_type)
-        answer = await self._exchange(to, call.wire_name, call, timeout)
+            answer = await self._find_handler(call.wire_name).answer(call)
+            return answer
+        plain = await self._exchange(to, call, timeout)
         try:
-            return msgspec.convert(answer, call.answer_type)
+            answer = msgspec.convert(plain, call.answer_type)
         except msgspec.ValidationError as error:
             raise NoAnswer(f"the answer of node {to} to {call.wire_name} is malformed: {error}") from None
+        return answer
 
-    @overload
-    async def call_here(self, call: Call[T]) -> T: ...
-    @overload
-    async def call_here(self, call: str, arguments: dict[str, Any]) -> Any: ...
-    async def call_here(self, call: Any, arguments: Any = None) -> Any:
+    async def call_here(self, call: Call[T]) -> T:
         """Return the answer of this node. While the node starts, wait for the services. Raises Refused."""
         await self._serving.wait()
-        return await self.call(self.me, call, arguments, timeout=0)
+        return await self.call(self.me, call, timeout=0)
 
-    @overload
-    async def call_all(self, nodes: Iterable[NodeId], call: Call[T]) -> dict[NodeId, T | None]: ...
-    @overload
-    async def call_all(
-        self, nodes: Iterable[NodeId], call: str, arguments: dict[str, Any]
-    ) -> dict[NodeId, Any]: ...
-    async def call_all(self, nodes: Iterable[NodeId], call: Any, arguments: Any = None) -> dict[NodeId, Any]:
+    async def call_all(self, nodes: Iterable[NodeId], call: Call[T]) -> dict[NodeId, T | None]:
         """Return the answer of each node; None for a node that refuses, or does not answer within a second."""
 
-        async def ask(node: NodeId) -> Any:
+        async def ask(node: NodeId) -> T | None:
             with contextlib.suppress(NoAnswer, Refused):
-                return await self.call(node, call, arguments, timeout=1.0)
+                return await self.call(node, call, timeout=1.0)
+            return None
 
         asked = sorted(nodes)
         return dict(zip(asked, await asyncio.gather(*map(ask, asked)), strict=True))
 
-    async def _exchange(self, to: NodeId, name: str, arguments: Any, timeout: float) -> Any:  # noqa: ASYNC109
+    async def _exchange(self, to: NodeId, call: Call[Any], timeout: float) -> Any:  # noqa: ASYNC109
         """Send a call to another node, and return its answer as plain values."""
         self._next += 1
         number = self._next
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._waiting[number] = (to, future)
+        fields = cast("dict[str, Any]", call)  # a struct is encoded as the map of its fields
         try:
-            if not self._send(to, messages.Call(number, name, arguments)):
+            if not self._send(to, messages.Call(number, call.wire_name, fields)):
                 raise NoAnswer(f"node {to} cannot be reached")
             return await asyncio.wait_for(future, timeout)
         except TimeoutError:
@@ -126,24 +108,18 @@ class Rpc:
         else:
             waiting[1].set_exception(Refused.from_wire(message.value))
 
-    def _find_handler(self, name: str) -> Operation:
-        handler = self._operations.get(name)
+    def _find_handler(self, name: str) -> CallHandler:
+        handler = self._handlers.get(name)
         if handler is None:
             raise refuse(501, "not-known-here", f"this node does not know the operation {name}")
         return handler
 
-    async def _answer_encoded(self, name: str, arguments: dict[str, Any]) -> Any:
-        """Answer a call that arrived as plain values. Raises Refused, also if the call is malformed."""
-        handler = self._find_handler(name)
-        if not isinstance(handler, CallHandler):
-            return await handler(arguments)
-        return await handler.answer(decode_call(handler.call_type, arguments))
-
     async def _carry_out(self, sender: NodeId, message: messages.Call) -> None:
         await self._serving.wait()
         try:
+            handler = self._find_handler(message.operation)
             answer = Answer(
-                message.id, True, await self._answer_encoded(message.operation, message.arguments)
+                message.id, True, await handler.answer(decode_call(handler.call_type, message.arguments))
             )
         except Refused as refused:
             answer = Answer(message.id, False, refused.to_wire())
@@ -157,10 +133,6 @@ class Rpc:
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-
-
-def _plain(value: Any) -> Any:
-    return msgspec.to_builtins(value, builtin_types=(bytes,))
 
 
 @asynccontextmanager

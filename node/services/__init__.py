@@ -21,7 +21,7 @@ from node.services.settings.service import SettingService
 from node.services.tasks.service import Tasks
 from node.services.tenants.service import TenantService
 from node.services.throughput import ThroughputService
-from node.services.verify.service import Verify
+from node.services.verify.verifier import Verify
 from node.services.warming import Warming
 
 SERVICES: tuple[type[Service], ...] = (

@@ -160,7 +160,6 @@ async def serve(host: Host, services: Iterable[type[Service]] = SERVICES) -> Asy
         background.run(service.run())
     app = create_app(
         [route for service in host.services for route in service.list_routes()],
-        [part for service in host.services for part in service.parts],
         node_id=host.core.me, version=host.version,
     )  # fmt: skip
     server = await HttpServer.bind("127.0.0.1", 0)

@@ -3,9 +3,10 @@
 from collections.abc import Callable, Mapping
 
 from gossip.identity import NodeId
+from node.calls import CallHandler
 from node.core.protocol import messages
 from node.core.protocol.messages import Answer, Call
-from node.runtime.calls import Operation, Rpc
+from node.runtime.calls import Rpc
 
 
 class Wire:
@@ -16,7 +17,7 @@ class Wire:
         self.cut: set[NodeId] = set()
         self.silent: set[NodeId] = set()
 
-    def join(self, node: NodeId, operations: Mapping[str, Operation]) -> Rpc:
+    def join(self, node: NodeId, operations: Mapping[str, CallHandler]) -> Rpc:
         """A node that answers these operations."""
         rpc = self.nodes[node] = Rpc(node, self.sender(node))
         rpc.serve(operations)

@@ -20,6 +20,7 @@ from collect_node.plugin import Retryable
 from collect_node.schema.tasks import Problem
 from node.api.app import MAX_BODY
 from node.api.response import JSON, TOML
+from node.calls import SubmitTaskFile
 from node.config.stores import StoreConfig
 from node.problems import Refused, refuse
 from node.runtime.calls import at_once
@@ -85,9 +86,7 @@ class Broker:
             message = await arrived.get()
             assert message.delivery_tag is not None
             try:
-                await rpc.call(
-                    rpc.me, "create", {"task": _task(message), "key": _key(message)}, timeout=PATIENCE
-                )
+                await rpc.call(rpc.me, SubmitTaskFile(_task(message), _key(message)), timeout=PATIENCE)
             except Refused as refused:
                 if _passes_soon(refused):
                     await asyncio.sleep(PAUSE)

@@ -9,19 +9,21 @@ repairs the row automatically.
 import asyncio
 import contextlib
 import functools
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypedDict
 
 import msgspec
 from structlog import get_logger
 
 from gossip.identity import NodeId
+from node.calls import Call, handles
 from node.clock import wall_ms
 from node.core.machine import Core
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.runtime.driver import CoreDriver
 from node.runtime.handoff import decoded, encoded
+from node.services.verify.findings import Batches
 from state.snapshot import batch_of
 from state.storage.archive import Rotten, Row, merged, packed
 from state.storage.check import BASE, audit
@@ -35,31 +37,74 @@ MARGIN = 3600.0
 PAUSE = 60.0
 """Seconds before a failed automatic repair of a row may be retried."""
 
-Ask = Callable[[NodeId, str, dict[str, Any]], Awaitable[Any]]
+
+class ArchivePage(TypedDict):
+    """`damaged`: (slot, batch, reason)."""
+
+    next: tuple[int, str] | None
+    rows: int
+    bytes: int
+    file: str
+    damaged: Sequence[tuple[int, str, str]]
+
+
+class CheckArchive(Call[ArchivePage], name="verify-archive"):
+    """Verifier -> any node: reread some rows of the archive after `at`, which is (slot, batch)."""
+
+    at: tuple[int, str]
+
+
+class ListBatches(Call[dict[int, Batches]], name="verify-batches"):
+    """Verifier -> any node: list the live and the archived batches of the slots in `[first, last)`."""
+
+    first: int
+    last: int
+
+
+class ReadArchivedRow(Call[bytes | None], name="archived-row"):
+    """Replica -> replica: send the row of a batch, with the facts that came later. None: the row is not intact."""
+
+    slot: int
+    batch: str
+
+
+class RowRepair(TypedDict):
+    mended: bool
+
+
+class RepairRow(Call[RowRepair], name="mend-archive"):
+    """Verifier -> any node: restore a damaged or missing row, or the base of a slot."""
+
+    slot: int
+    batch: str
 
 
 class ArchiveCheck:
-    """`ask`: calls an operation on another node. Raises NoAnswer, Refused."""
+    """`ask`: sends a call to another node. Raises NoAnswer, Refused."""
 
-    def __init__(self, core: Core, driver: CoreDriver, ask: Ask) -> None:
+    def __init__(
+        self,
+        core: Core,
+        driver: CoreDriver,
+        ask: Callable[[NodeId, ReadArchivedRow], Awaitable[bytes | None]],
+    ) -> None:
         self._core, self._driver, self._ask = core, driver, ask
         self._healing: set[tuple[int, str]] = set()
 
-    async def rows(self, arguments: dict[str, Any]) -> Any:
-        """The rows after `at`: `{next, rows, bytes, file, damaged: [[slot, batch, why]]}`."""
-        slot, batch = arguments["at"]
+    @handles
+    async def _check_rows(self, call: CheckArchive) -> ArchivePage:
         path = self._driver.storage.batches.archive.path
-        found = await asyncio.to_thread(audit, path, (slot, batch), SLICE)
+        found = await asyncio.to_thread(audit, path, call.at, SLICE)
         return {
-            "next": found.next and list(found.next), "rows": found.rows, "bytes": found.size, "file": str(path),
-            "damaged": [list(damage) for damage in found.damaged],
+            "next": found.next, "rows": found.rows, "bytes": found.size, "file": str(path),
+            "damaged": found.damaged,
         }  # fmt: skip
 
-    async def batches(self, arguments: dict[str, Any]) -> Any:
-        """`slot -> comparing.Batches` of `[first, last)`."""
-        compactor, found = self._driver.compactor, dict[int, Any]()
+    @handles
+    async def list_batches(self, call: ListBatches) -> dict[int, Batches]:
+        compactor, found = self._driver.compactor, dict[int, Batches]()
         since = wall_ms() - int((compactor.pace.retention - MARGIN) * 1000)
-        for slot in range(arguments["first"], arguments["last"]):
+        for slot in range(call.first, call.last):
             ledger = self._core.replicator.ledgers.get(slot)
             if ledger is None:
                 continue
@@ -68,16 +113,13 @@ class ArchiveCheck:
                 (row.batch, None if row.lasting else row.ended_ms)
                 for row in compactor.batches.archive.outlines(slot, known.append)  # damaged is not missing
             ]
-            found[slot] = [since, rows, known]
+            found[slot] = since, rows, known
             await asyncio.sleep(0)
         return found
 
-    async def row(self, arguments: dict[str, Any]) -> Any:
-        """The row of an archived batch, with the facts that came after it was archived.
-
-        None: this node has no intact row.
-        """
-        slot, batch = arguments["slot"], arguments["batch"]
+    @handles
+    async def read_row(self, call: ReadArchivedRow) -> bytes | None:
+        slot, batch = call.slot, call.batch
         ledger = self._core.replicator.ledgers.get(slot)
         folded = ledger is not None and batch in ledger.batches and self._compact(slot)
         try:
@@ -89,9 +131,9 @@ class ArchiveCheck:
             row = merged(row, msgspec.structs.replace(row, data=packed(facts)))
         return None if row is None else encoded(row)
 
-    async def mend(self, arguments: dict[str, Any]) -> Any:
-        """`{mended}`: whether the damaged row or base is intact now."""
-        slot, batch = arguments["slot"], arguments["batch"]
+    @handles
+    async def repair_row(self, call: RepairRow) -> RowRepair:
+        slot, batch = call.slot, call.batch
         mended = slot >= 0 and (self._compact(slot) if batch == BASE else await self._fetch(slot, batch))
         if mended:
             await self._durable()
@@ -106,7 +148,7 @@ class ArchiveCheck:
 
     async def _heal(self, slot: int, batch: str) -> None:
         try:
-            if not (await self.mend({"slot": slot, "batch": batch}))["mended"]:
+            if not (await self.repair_row(RepairRow(slot, batch)))["mended"]:
                 await asyncio.sleep(PAUSE)
         finally:
             self._healing.discard((slot, batch))
@@ -136,7 +178,7 @@ class ArchiveCheck:
 
     async def _row_of(self, node: NodeId, slot: int, batch: str) -> Row | None:
         try:
-            data = await self._ask(node, "archived-row", {"slot": slot, "batch": batch})
+            data = await self._ask(node, ReadArchivedRow(slot, batch))
             return None if data is None else decoded(data)
         except (NoAnswer, Refused, ValueError):
             return None

@@ -2,10 +2,12 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, TypedDict
 
 from collect_node.schema.tasks import Finding
+from gossip.identity import NodeId
 from sharding.slots import LOCAL, shown
+from state.replay import Behind
 from state.storage.archive import REMEDY
 
 AGAIN = {
@@ -19,6 +21,46 @@ MAX_NAMED_TASKS = 5
 STAYS = (
     "repair again before you stop this node: its memory has the data, but the file could not be replaced yet"
 )
+
+
+DamagedRange = tuple[int, str, int, int]
+"""(number of the log file, its path, offset, end)"""
+DamagedEnvelope = tuple[int, str, int, int, int, str]
+"""(slot, author, seq, number of the log file, offset, reason)"""
+
+
+class TaskOutputs(TypedDict):
+    """What the ledger says about a task's folders. `only`: the task has one sink. `written`: run -> records.
+    `nodes`: those that can reach the folders.
+    """
+
+    id: str
+    mode: str
+    state: str
+    paths: list[str]
+    only: bool
+    written: dict[str, int]
+    gaps: Sequence[Sequence[Any]]
+    field: str | None
+    nodes: list[NodeId]
+
+
+class FolderReport(TypedDict):
+    """What a folder holds. `runs`: run -> records. `problems`: (kind of finding, file, what is wrong)."""
+
+    folder: str
+    runs: dict[str, int]
+    parts: int
+    bytes: int
+    problems: list[tuple[str, str, str]]
+    repaired: bool
+
+
+def _suggest_repair(otherwise: str, *, mended: bool | None) -> str:
+    """Return the remedy for damage. `mended`: None if no repair was tried."""
+    if mended is None:
+        return "collect verify --repair"
+    return "" if mended else otherwise
 
 
 def unchecked(node: str, error: Exception) -> Finding:
@@ -54,13 +96,13 @@ class SkippedSinks:
 def of_log(
     node: str,
     file: int,
-    wounds: Sequence[Sequence[Any]],
-    damaged: Sequence[Sequence[Any]],
-    mended: dict[str, Any] | None,
+    wounds: Sequence[DamagedRange],
+    damaged: Sequence[DamagedEnvelope],
+    *,
+    mended: bool | None,
 ) -> list[Finding]:
     """The findings in one log file. `wounds`: byte ranges that fail their check. `damaged`: unreadable envelopes."""
-    repaired = mended is not None and bool(mended["gone"])
-    remedy = "" if repaired else "collect verify --repair" if mended is None else STAYS
+    repaired, remedy = bool(mended), _suggest_repair(STAYS, mended=mended)
     found = []
     for _, path, offset, end in (wound for wound in wounds if wound[0] == file):
         what = f"bytes {offset} to {end} are damaged"
@@ -76,15 +118,12 @@ def of_log(
     return found
 
 
-def of_archive(
-    node: str, file: str, slot: int, batch: str, why: str, mended: dict[str, Any] | None
-) -> Finding:
+def of_archive(node: str, file: str, slot: int, batch: str, why: str, *, mended: bool | None) -> Finding:
     """Damage in a row of the archive, in the base of a slot (no batch), or in the whole file (slot -1)."""
-    repaired = mended is not None and bool(mended["mended"])
-    remedy = "" if repaired else "collect verify --repair" if mended is None and slot >= 0 else REMEDY
+    repaired, remedy = bool(mended), _suggest_repair(REMEDY, mended=mended)
     if slot < 0:
         return Finding(
-            kind="archive", node=node, file=file, what=f"the file is damaged ({why})", remedy=remedy
+            kind="archive", node=node, file=file, what=f"the file is damaged ({why})", remedy=REMEDY
         )
     where = shown(slot, LOCAL)
     what = (
@@ -103,9 +142,9 @@ def of_archive(
     )
 
 
-def of_loss(node: str, slot: int, batch: str, other: str, mended: dict[str, Any] | None) -> Finding:
+def of_loss(node: str, slot: int, batch: str, other: str, *, mended: bool | None) -> Finding:
     """A node has lost an archived batch, and another node has it."""
-    repaired = mended is not None and bool(mended["mended"])
+    repaired = bool(mended)
     where = shown(slot, LOCAL)
     return Finding(
         kind="archive", node=node, slot=where, repaired=repaired, remedy="" if repaired else "collect verify --repair",
@@ -113,7 +152,7 @@ def of_loss(node: str, slot: int, batch: str, other: str, mended: dict[str, Any]
     )  # fmt: skip
 
 
-def of_gap(node: str, behind: Sequence[Any]) -> Finding:
+def of_gap(node: str, behind: Behind) -> Finding:
     slot, author, first, waiting = behind
     return Finding(
         kind="log",
@@ -124,7 +163,7 @@ def of_gap(node: str, behind: Sequence[Any]) -> Finding:
     )
 
 
-def of_folder(task: dict[str, Any], node: str, answer: dict[str, Any]) -> list[Finding]:
+def of_folder(task: TaskOutputs, node: str, answer: FolderReport) -> list[Finding]:
     """The findings in the folder of a task's sink, as `node` sees it."""
     again = AGAIN.get(task["mode"], AGAIN["full"])
     written = {run: task["written"][run] for run in answer["runs"] if run in task["written"]}

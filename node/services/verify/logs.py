@@ -12,13 +12,16 @@ If a node finds damage while reading an envelope to send, it repairs that file a
 
 import asyncio
 import time
-from typing import Any
+from typing import Any, TypedDict
 
 from structlog import get_logger
 
+from node.calls import Call, handles
 from node.runtime.driver import CoreDriver
+from node.services.verify.findings import DamagedEnvelope, DamagedRange
 from state import envelope
 from state.envelope import BadEnvelope
+from state.replay import Behind
 from state.storage.check import numbers, scrub
 from state.storage.log import Damaged, Location
 
@@ -32,42 +35,83 @@ Entry = tuple[int, str, int, Location]
 """`(slot, author, seq)` of an envelope that this node applied, and where its log has it."""
 
 
+class EnvelopePage(TypedDict):
+    next: tuple[int, str, int] | None
+    envelopes: int
+    bytes: int
+    damaged: list[DamagedEnvelope]
+
+
+class CheckEnvelopes(Call[EnvelopePage], name="verify-log"):
+    """Verifier -> any node: reread some envelopes after `at`, which is (slot, author, seq)."""
+
+    at: tuple[int, str, int]
+
+
+class LogFileReport(TypedDict):
+    next: int | None
+    bytes: int
+    wounds: list[DamagedRange]
+
+
+class CheckLogFile(Call[LogFileReport], name="verify-files"):
+    """Verifier -> any node: reread the first log file with a number above `after`."""
+
+    after: int
+
+
+class ListUnapplied(Call[list[Behind]], name="verify-behind"):
+    """Verifier -> any node: list the envelopes that are on disk but not applied, because an earlier one is missing."""
+
+
+class LogRepair(TypedDict):
+    """`folded`: how many slots were compacted. `gone`: the file is out of the log."""
+
+    folded: int
+    gone: bool
+
+
+class RepairLogFile(Call[LogRepair], name="mend"):
+    """Verifier -> any node: replace the log file with this number from memory."""
+
+    file: int
+
+
 class DiskCheck:
     def __init__(self, driver: CoreDriver) -> None:
         self._driver = driver
 
-    async def log(self, arguments: dict[str, Any]) -> Any:
-        """The envelopes after `at`: `{next, envelopes, bytes, damaged: [[slot, author, seq, file, offset, why]]}`."""
-        slot, author, seq = arguments["at"]
-        entries = self._driver.storage.places.after((slot, author, seq), SLICE)
+    @handles
+    async def check_envelopes(self, call: CheckEnvelopes) -> EnvelopePage:
+        entries = self._driver.storage.places.after(call.at, SLICE)
         size, damaged = await asyncio.to_thread(self._read, entries)
-        following = list(entries[-1][:3]) if len(entries) == SLICE else None
+        following = entries[-1][:3] if len(entries) == SLICE else None
         return {"next": following, "envelopes": len(entries), "bytes": size, "damaged": damaged}
 
-    async def files(self, arguments: dict[str, Any]) -> Any:
-        """The first log file after `after`: `{next, bytes, wounds: [[number, path, offset, end]]}`."""
+    @handles
+    async def check_file(self, call: CheckLogFile) -> LogFileReport:
         log = self._driver.storage.log
-        number = next((found for found in numbers(log) if found > arguments["after"]), None)
+        number = next((found for found in numbers(log) if found > call.after), None)
         if number is None:
             return {"next": None, "bytes": 0, "wounds": []}
         size, wounds = await asyncio.to_thread(scrub, log, number, lambda: time.sleep(BREATH))
         return {
             "next": number,
             "bytes": size,
-            "wounds": [[number, str(w.path), w.offset, w.end] for w in wounds],
+            "wounds": [(number, str(wound.path), wound.offset, wound.end) for wound in wounds],
         }
 
-    async def behind(self, _: dict[str, Any]) -> Any:
-        """Envelopes that are on disk but not applied, because an earlier envelope is missing."""
-        return [list(found) for found in self._driver.behind()]
+    @handles
+    async def _list_unapplied(self, _call: ListUnapplied) -> list[Behind]:
+        return self._driver.behind()
 
-    def _read(self, entries: list[Entry]) -> tuple[int, list[list[Any]]]:
+    def _read(self, entries: list[Entry]) -> tuple[int, list[DamagedEnvelope]]:
         size, damaged = 0, []
         for number, (slot, author, seq, place) in enumerate(entries, 1):
             found, why = self._check_envelope(slot, author, seq, place)
             size += found
             if why:
-                damaged.append([slot, author, seq, *place, why])
+                damaged.append((slot, author, seq, *place, why))
             if number % 500 == 0:
                 time.sleep(BREATH)
         return size, damaged
@@ -106,11 +150,11 @@ class Mender:
             self._driver.spawn(self._heal(number))
 
     async def _heal(self, number: int) -> None:
-        await self.mend({"file": number})
+        await self.repair_file(RepairLogFile(number))
 
-    async def mend(self, arguments: dict[str, Any]) -> Any:
-        """`{folded, gone}`: how many slots were folded, and whether the file is out of the log."""
-        number = int(arguments["file"])
+    @handles
+    async def repair_file(self, call: RepairLogFile) -> LogRepair:
+        number = call.file
         folded, gone = 0, False
         async with self._busy:
             for attempt in range(ATTEMPTS):

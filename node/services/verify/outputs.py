@@ -6,7 +6,7 @@ Also answers the verifier's requests about this node's slots and tasks, a piece 
 import asyncio
 import hashlib
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 
 import msgspec
 
@@ -14,12 +14,14 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.tree import OutsideRoot
 from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.identity import NodeId
+from node.calls import Call, handles
 from node.clock import wall_ms
 from node.core.machine import Core
 from node.core.scheduling.eligibility import root_refusals
 from node.core.task_view import TaskReader
 from node.execution.roots import DEFAULT, FolderRoots, split
 from node.runtime.driver import CoreDriver
+from node.services.verify.findings import FolderReport, TaskOutputs, View
 from node.spec.tenant_grants import own_folder
 from plugins.files.stores.store import FolderStore, Store
 from plugins.files.writing.commits import Chain, encode_manifest, markers
@@ -35,44 +37,76 @@ Problem = tuple[str, str, str]
 """(kind of finding, file, what)"""
 
 
+class CheckFolder(Call[FolderReport], name="verify-folder"):
+    """Verifier -> a node that can reach the folder: check what a task has published there."""
+
+    path: str
+    task: str
+    deep: bool
+    repair: bool
+
+
+class HashSlots(Call[dict[int, View]], name="verify-slots"):
+    """Verifier -> any node: hash the heads and the content of the slots in `[first, last)`, each in one step."""
+
+    first: int
+    last: int
+
+
+class ReadHeads(Call[dict[int, dict[str, int]]], name="verify-heads"):
+    """Verifier -> any node. Answer: slot -> author -> sequence."""
+
+    slots: list[int]
+
+
+class OutputPage(TypedDict):
+    """`skipped`: kind of sink that cannot be checked -> the names of the tasks on this page that write to one."""
+
+    next: tuple[int, str, int] | None
+    tasks: list[TaskOutputs]
+    skipped: NotRequired[dict[str, list[str]]]
+
+
+class ListOutputs(Call[OutputPage], name="verify-tasks"):
+    """Verifier -> a replica: list some tasks of these slots whose folders can be checked, after the task `after`."""
+
+    slots: list[int]
+    after: tuple[int, str, int]
+
+
 class FolderCheck:
     def __init__(self, roots: FolderRoots) -> None:
         self._roots = roots
 
-    async def folder(self, arguments: dict[str, Any]) -> Any:
-        """`{folder, runs: {run: records}, parts, bytes, problems, repaired}` of a task's folder on this node."""
-        path, task = arguments["path"], arguments["task"]
-        deep, repair = bool(arguments["deep"]), bool(arguments["repair"])
+    @handles
+    async def _check_folder(self, call: CheckFolder) -> FolderReport:
         try:
-            store = FolderStore(self._roots, path)
-            found = await asyncio.to_thread(check, store, task, deep=deep, repair=repair)
+            return await asyncio.to_thread(check, FolderStore(self._roots, call.path), call)
         except (Permanent, OutsideRoot) as error:
-            found = {
-                "runs": {},
-                "parts": 0,
-                "bytes": 0,
-                "repaired": False,
-                "problems": [("unchecked", "", str(error))],
-            }
-        return {"folder": path, **found}
+            problems = [("unchecked", "", str(error))]
+            return FolderReport(
+                folder=call.path, runs={}, parts=0, bytes=0, problems=problems, repaired=False
+            )
 
 
-def check(store: Store, task: str, *, deep: bool, repair: bool) -> dict[str, Any]:
-    repaired = False
+def check(store: Store, call: CheckFolder) -> FolderReport:
+    task, repaired = call.task, False
     found, problems = _manifest(store, task)
-    if problems and repair:
+    if problems and call.repair:
         repaired = _write_again(store, task)
         found, left = _manifest(store, task)
         problems = left or problems
         repaired = repaired and not left
     parts = found.get("parts", [])
-    problems += [problem for part in parts if (problem := _part(store, part, deep=deep)) is not None]
+    problems += [problem for part in parts if (problem := _part(store, part, deep=call.deep)) is not None]
     problems += _extra(store, {part["file"] for part in parts})
     runs: dict[str, int] = dict.fromkeys(found.get("runs", []), 0) | found.get("erased", {})
     for part in parts:
         runs[part["run"]] = runs.get(part["run"], 0) + part["records"]
     size = sum(part["bytes"] for part in parts)
-    return {"runs": runs, "parts": len(parts), "bytes": size, "problems": problems, "repaired": repaired}
+    return FolderReport(
+        folder=call.path, runs=runs, parts=len(parts), bytes=size, problems=problems, repaired=repaired
+    )
 
 
 def _manifest(store: Store, task: str) -> tuple[dict[str, Any], list[Problem]]:
@@ -179,31 +213,31 @@ class Answers:
     def __init__(self, core: Core, driver: CoreDriver) -> None:
         self._core, self._driver = core, driver
 
-    async def slots(self, arguments: dict[str, Any]) -> Any:
-        """`slot -> [hash of the heads, content hash]` of `[first, last)`, each taken in one turn of the loop."""
+    @handles
+    async def _hash_slots(self, call: HashSlots) -> dict[int, View]:
         found = {}
-        for slot in range(arguments["first"], arguments["last"]):
+        for slot in range(call.first, call.last):
             ledger = self._core.replicator.ledgers.get(slot)
             if ledger is not None and ledger.heads:
-                found[slot] = [ledger.hash, ledger.content_hash()]
+                found[slot] = ledger.hash, ledger.content_hash()
                 await asyncio.sleep(0)
         return found
 
-    async def heads(self, arguments: dict[str, Any]) -> Any:
-        """`slot -> author -> sequence`."""
+    @handles
+    async def _read_heads(self, call: ReadHeads) -> dict[int, dict[str, int]]:
         ledgers = self._core.replicator.ledgers
-        return {slot: dict(ledgers[slot].heads) if slot in ledgers else {} for slot in arguments["slots"]}
+        return {
+            slot: dict[str, int](ledgers[slot].heads.items()) if slot in ledgers else {}
+            for slot in call.slots
+        }
 
-    async def tasks(self, arguments: dict[str, Any]) -> Any:
-        """`{next, tasks, skipped}`: a page of the tasks in these slots whose folders can be checked.
-
-        `skipped`: kind of sink that cannot be checked -> the names of the tasks on this page that write to one.
-        """
-        after = tuple(arguments["after"])
-        found: list[Any] = []
+    @handles
+    async def list_outputs(self, call: ListOutputs) -> OutputPage:
+        after = call.after
+        found: list[TaskOutputs] = []
         skipped: dict[str, list[str]] = {}
         seen = 0
-        for ledger, name in self._batches(arguments["slots"], after):
+        for ledger, name in self._batches(call.slots, after):
             for start in sorted(ledger.batches[name].parts):
                 for place, spec in enumerate(ledger.specs(name, start), start):
                     seen += 1
@@ -218,7 +252,7 @@ class Answers:
                     if (shown := self._task(reader)) is not None:
                         found.append(shown)
                     if len(found) == PAGE or seen >= MAX_SPECS_PER_PAGE:
-                        return {"next": [ledger.slot, name, place], "tasks": found, "skipped": skipped}
+                        return {"next": (ledger.slot, name, place), "tasks": found, "skipped": skipped}
         return {"next": None, "tasks": found, "skipped": skipped}
 
     def _batches(self, slots: list[int], after: tuple[Any, ...]) -> Iterator[tuple[Ledger, str]]:
@@ -252,7 +286,7 @@ class Answers:
         has_run = reader.facts.runs or place in reader.entry.done
         return reader if has_run and not reader.desired.deleted else None
 
-    def _task(self, reader: TaskReader) -> dict[str, Any] | None:
+    def _task(self, reader: TaskReader) -> TaskOutputs | None:
         sinks, state = list(filter(_is_folder, reader.effective.spec.sink)), reader.state()[0]
         if not sinks or state in ACTIVE:
             return None

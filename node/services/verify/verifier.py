@@ -2,22 +2,30 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any
+from collections.abc import AsyncIterator, Sequence
 
 import msgspec
+from aiohttp import web
 
 from collect_node.schema.tasks import Finding, VerifyLine, VerifySummary
 from gossip.identity import NodeId
 from gossip.member import State
+from node.api.response import ENCODER, NDJSON, stream_answer
+from node.api.route import post
+from node.calls import Call, R, VerifyMirror, find_handlers
+from node.config.stores import MIRRORS
 from node.core.machine import Core
 from node.execution.roots import FolderRoots
 from node.problems import Refused
 from node.runtime.calls import NoAnswer, Routes
 from node.runtime.driver import CoreDriver
+from node.service import Host, Service
 from node.services.verify import findings
-from node.services.verify.archives import ArchiveCheck
+from node.services.verify.archives import ArchiveCheck, CheckArchive, ListBatches, RepairRow
 from node.services.verify.findings import (
+    DamagedEnvelope,
+    DamagedRange,
+    TaskOutputs,
     of_archive,
     of_folder,
     of_gap,
@@ -26,8 +34,16 @@ from node.services.verify.findings import (
     unchecked,
     uncompared,
 )
-from node.services.verify.logs import DiskCheck, Mender
-from node.services.verify.outputs import Answers, FolderCheck
+from node.services.verify.logs import (
+    CheckEnvelopes,
+    CheckLogFile,
+    DiskCheck,
+    ListUnapplied,
+    LogFileReport,
+    Mender,
+    RepairLogFile,
+)
+from node.services.verify.outputs import Answers, CheckFolder, FolderCheck, HashSlots, ListOutputs, ReadHeads
 from sharding.slots import slot_in
 
 TIMEOUT = 60.0
@@ -39,6 +55,35 @@ PAUSE = 0.5
 """A slot that differs is checked `ROUNDS` times, `PAUSE` seconds apart, before it is reported."""
 
 
+class Verify(Service):
+    tag = "mesh"
+
+    def __init__(self, host: Host) -> None:
+        super().__init__(host)
+        mirrors = [name for name in MIRRORS if name in host.config.stores]
+        self._verifier = Verifier(host.core, host.driver, host.roots, mirrors)
+        self.calls = self._verifier.calls
+
+    @post(
+        "/v1/verify", name="verify", role="operator", answers={200: list[VerifyLine]}, answer_media=(NDJSON,)
+    )
+    async def verify_mesh(
+        self, request: web.Request, *, repair: bool = False, deep: bool = False
+    ) -> web.StreamResponse:
+        """Compare logs, replicas and published results of the whole mesh, and repair what it can.
+
+        Streams lines of progress and findings, and finally the summary. A stream without a summary was interrupted.
+
+        Args:
+            request: The request that the stream answers.
+            repair: Repair logs from memory, archives from other replicas, and manifests from commit records.
+            deep: Read every published file and compare its sha256.
+
+        """
+        lines = (ENCODER.encode(line) + b"\n" async for line in self._verifier.run(repair=repair, deep=deep))
+        return await stream_answer(request, lines, NDJSON)
+
+
 class Verifier:
     """`routes`: the regions, and which node answers for which slots. `mirrors`: the stores to compare."""
 
@@ -47,33 +92,19 @@ class Verifier:
     ) -> None:
         self.mirrors = mirrors
         self._core, self._rpc = core, driver.rpc
-        self._check = DiskCheck(driver)
-        self._answers = Answers(core, driver)
-        self._mender = Mender(driver)
-        self._archives = ArchiveCheck(core, driver, self.ask)
-        self._folders = FolderCheck(roots)
-        driver.storage.on_damage.append(self._mender.heal)
-        driver.storage.batches.on_damage.append(self._archives.heal)
+        mender, archives = Mender(driver), ArchiveCheck(core, driver, self.ask)
+        driver.storage.on_damage.append(mender.heal)
+        driver.storage.batches.on_damage.append(archives.heal)
+        self.calls = find_handlers(
+            DiskCheck(driver), Answers(core, driver), FolderCheck(roots), mender, archives
+        )
         self.routes = Routes(core)
 
-    def operations(self) -> dict[str, Callable[[dict[str, Any]], Awaitable[Any]]]:
-        """The calls that other nodes may make to this node."""
-        return {
-            "verify-log": self._check.log, "verify-files": self._check.files, "verify-behind": self._check.behind,
-            "verify-slots": self._answers.slots, "verify-heads": self._answers.heads,
-            "verify-tasks": self._answers.tasks, "verify-folder": self._folders.folder, "mend": self._mender.mend,
-            "verify-archive": self._archives.rows, "mend-archive": self._archives.mend,
-            "archived-row": self._archives.row, "verify-batches": self._archives.batches,
-        }  # fmt: skip
-
-    async def ask(self, node: NodeId, operation: str, arguments: dict[str, Any]) -> Any:
-        """Raises NoAnswer, Refused."""
+    async def ask(self, node: NodeId, call: Call[R]) -> R:
+        """Send a call to a node. Raises NoAnswer, Refused."""
         try:
-            return await self._rpc.call(node, operation, arguments, timeout=TIMEOUT)
-        except (
-            OSError,
-            ValueError,
-        ) as error:  # this node itself has a damaged file, for example; ask the others
+            return await self._rpc.call(node, call, timeout=TIMEOUT)
+        except (OSError, ValueError) as error:  # this node itself has a damaged file, for example
             raise NoAnswer(f"node {node} failed: {error}") from None
 
     def run(self, *, repair: bool, deep: bool) -> AsyncIterator[VerifyLine]:
@@ -139,27 +170,27 @@ class _Verification:
                 yield VerifyLine(stage="logs", finding=unchecked(node, error))
 
     async def _log_of(self, node: NodeId, done: int, total: int) -> AsyncIterator[VerifyLine]:
-        wounds: list[Sequence[Any]] = []
-        damaged: list[Sequence[Any]] = []
+        wounds: list[DamagedRange] = []
+        damaged: list[DamagedEnvelope] = []
         number: int | None = 0
         while number is not None:
-            answer = await self._verifier.ask(node, "verify-files", {"after": number})
-            wounds += answer["wounds"]
-            self._summary.bytes += answer["bytes"]
-            number = answer["next"]
+            report: LogFileReport = await self._verifier.ask(node, CheckLogFile(number))
+            wounds += report["wounds"]
+            self._summary.bytes += report["bytes"]
+            number = report["next"]
             yield VerifyLine(stage="logs", done=done, total=total)
-        at: Any = [-1, "", 0]
+        at: tuple[int, str, int] | None = (-1, "", 0)
         while at is not None:
-            answer = await self._verifier.ask(node, "verify-log", {"at": at})
+            answer = await self._verifier.ask(node, CheckEnvelopes(at))
             damaged += answer["damaged"]
             self._summary.envelopes += answer["envelopes"]
             at = answer["next"]
             yield VerifyLine(stage="logs", done=done, total=total)
         for file in sorted({wound[0] for wound in wounds} | {entry[3] for entry in damaged}):
-            mended = await self._verifier.ask(node, "mend", {"file": file}) if self._repair else None
-            for finding in of_log(node, file, wounds, damaged, mended):
+            mended = (await self._verifier.ask(node, RepairLogFile(file)))["gone"] if self._repair else None
+            for finding in of_log(node, file, wounds, damaged, mended=mended):
                 yield VerifyLine(stage="logs", finding=finding)
-        for behind in await self._verifier.ask(node, "verify-behind", {}):
+        for behind in await self._verifier.ask(node, ListUnapplied()):
             yield VerifyLine(stage="logs", finding=of_gap(node, behind))
 
     def _pieces(self) -> list[range]:
@@ -183,19 +214,21 @@ class _Verification:
                 yield VerifyLine(stage="archives", finding=unchecked(node, error))
 
     async def _archive_of(self, node: NodeId, done: int, total: int) -> AsyncIterator[VerifyLine]:
-        at: Any = [-1, ""]
+        at: tuple[int, str] | None = (-1, "")
         while at is not None:
-            answer = await self._verifier.ask(node, "verify-archive", {"at": at})
+            answer = await self._verifier.ask(node, CheckArchive(at))
             self._summary.archived += answer["rows"]
             self._summary.bytes += answer["bytes"]
             for slot, batch, why in answer["damaged"]:
-                mended = None
-                if self._repair:
-                    mended = await self._verifier.ask(node, "mend-archive", {"slot": slot, "batch": batch})
-                finding = of_archive(node, answer["file"], slot, batch, why, mended)
+                mended = await self._repair_row(node, slot, batch)
+                finding = of_archive(node, answer["file"], slot, batch, why, mended=mended)
                 yield VerifyLine(stage="archives", finding=finding)
             at = answer["next"]
             yield VerifyLine(stage="archives", done=done, total=total)
+
+    async def _repair_row(self, node: NodeId, slot: int, batch: str) -> bool | None:
+        """Return whether the row is intact now; None if no repair is wanted."""
+        return (await self._verifier.ask(node, RepairRow(slot, batch)))["mended"] if self._repair else None
 
     # ---- replicas
 
@@ -229,11 +262,9 @@ class _Verification:
                 break
         for (slot, node, batch), other in gone.items():
             mended = None
-            if self._repair:
-                with contextlib.suppress(NoAnswer, Refused):
-                    arguments = {"slot": slot, "batch": batch}
-                    mended = await self._verifier.ask(NodeId(node), "mend-archive", arguments)
-            yield VerifyLine(stage="batches", finding=of_loss(node, slot, batch, other, mended))
+            with contextlib.suppress(NoAnswer, Refused):
+                mended = await self._repair_row(NodeId(node), slot, batch)
+            yield VerifyLine(stage="batches", finding=of_loss(node, slot, batch, other, mended=mended))
         for line in self._uncompared("batches"):
             yield line
 
@@ -245,25 +276,18 @@ class _Verification:
         ]
 
     async def _gone(self, slots: range) -> dict[tuple[int, str, str], str]:
-        answers = await self._all("verify-batches", slots, {"first": slots.start, "last": slots.stop})
-        views: dict[str, dict[int, findings.Batches]] = {
-            node: {int(slot): view for slot, view in held.items()} for node, held in answers.items()
-        }
-        return findings.gone(views, self._core.ownership.placement.owners)
+        batches = await self._all(slots, ListBatches(slots.start, slots.stop))
+        return findings.gone(batches, self._core.ownership.placement.owners)
 
     async def _views(self, slots: range) -> dict[str, dict[int, findings.View]]:
-        answers = await self._all("verify-slots", slots, {"first": slots.start, "last": slots.stop})
-        return {
-            node: {int(slot): (bytes(view[0]), bytes(view[1])) for slot, view in held.items()}
-            for node, held in answers.items()
-        }
+        return await self._all(slots, HashSlots(slots.start, slots.stop))
 
-    async def _all(self, operation: str, slots: range, arguments: dict[str, Any]) -> dict[NodeId, Any]:
+    async def _all(self, slots: range, call: Call[R]) -> dict[str, R]:
         """The answers about these slots, from the nodes that respond."""
 
-        async def ask(node: NodeId) -> Any:
+        async def ask(node: NodeId) -> R | None:
             try:
-                return await self._verifier.ask(node, operation, arguments)
+                return await self._verifier.ask(node, call)
             except (NoAnswer, Refused) as error:
                 self._silent.setdefault(node, (set(), error))[0].update(slots)
                 return None
@@ -290,11 +314,8 @@ class _Verification:
 
     async def _heads(self, slot: int) -> dict[str, dict[str, int]]:
         owners = self._core.ownership.placement.owners(slot)
-        answers = await self._all("verify-heads", range(slot, slot + 1), {"slots": [slot]})
-        held = {node: slots[slot] for node, slots in answers.items() if node in owners}
-        return {
-            str(node): {str(author): int(seq) for author, seq in its.items()} for node, its in held.items()
-        }
+        answers = await self._all(range(slot, slot + 1), ReadHeads([slot]))
+        return {node: heads[slot] for node, heads in answers.items() if node in owners}
 
     # ---- stores
 
@@ -302,15 +323,15 @@ class _Verification:
         self._summary.stores = list(self._verifier.mirrors)
         asked = [(store, node) for store in self._summary.stores for node in self._nodes()]
         for done, (store, node) in enumerate(asked):
-            arguments = {"store": store, "after": -1, "repair": self._repair}
-            while arguments["after"] is not None:
+            after: int | None = -1
+            while after is not None:
                 try:
-                    page = await self._verifier.ask(node, "verify-store", arguments)
+                    page = await self._verifier.ask(node, VerifyMirror(store, after, self._repair))
                 except (NoAnswer, Refused) as error:
                     yield VerifyLine(stage="stores", finding=unchecked(node, error))
                     break
-                arguments["after"] = page["next"]
-                for finding in msgspec.convert(page["findings"], list[Finding]):
+                after = page.next
+                for finding in page.findings:
                     yield VerifyLine(stage="stores", finding=finding)
                 yield VerifyLine(stage="stores", done=done, total=len(asked))
 
@@ -323,10 +344,10 @@ class _Verification:
             if node in self._left:
                 missing = [*missing, *slots]
                 continue
-            after: Any = [-1, "", -1]
+            after: tuple[int, str, int] | None = (-1, "", -1)
             while after is not None:
                 try:
-                    page = await self._verifier.ask(node, "verify-tasks", {"slots": slots, "after": after})
+                    page = await self._verifier.ask(node, ListOutputs(slots, after))
                 except (NoAnswer, Refused) as error:
                     yield VerifyLine(stage="outputs", finding=unchecked(node, error))
                     break
@@ -334,8 +355,9 @@ class _Verification:
                 skipped.add_page(page.get("skipped", {}))
                 for task in page["tasks"]:
                     self._summary.tasks += 1
-                    for finding in await self._output(task):
-                        yield VerifyLine(stage="outputs", finding=finding)
+                    for path in task["paths"]:
+                        for finding in await self._folder(task, path):
+                            yield VerifyLine(stage="outputs", finding=finding)
                 yield VerifyLine(stage="outputs", done=done, total=len(by_node))
         for finding in skipped.list_findings():
             yield VerifyLine(stage="outputs", finding=finding)
@@ -343,25 +365,19 @@ class _Verification:
             what = f"the tasks of {len(missing)} slots were not checked: none of their replicas answers"
             yield VerifyLine(stage="outputs", finding=Finding(kind="unchecked", what=what))
 
-    async def _output(self, task: dict[str, Any]) -> list[Finding]:
-        found: list[Finding] = []
-        for path in task["paths"]:
-            found += await self._folder(task, path)
-        return found
-
-    async def _folder(self, task: dict[str, Any], path: str) -> list[Finding]:
+    async def _folder(self, task: TaskOutputs, path: str) -> list[Finding]:
         """Check a folder. If something is wrong, check it again, because a run may be publishing right now."""
         node = next((node for node in task["nodes"] if node not in self._left), None)
         if node is None:
             what = f"no live node that answers can reach its folder {path}"
             return [Finding(kind="unchecked", task=task["id"], file=path, what=what)]
-        arguments = {"path": path, "task": task["id"], "deep": self._deep, "repair": False}
         try:
-            answer = await self._verifier.ask(node, "verify-folder", arguments)
+            answer = await self._verifier.ask(node, CheckFolder(path, task["id"], self._deep, repair=False))
             if of_folder(task, node, answer):
                 await asyncio.sleep(PAUSE)
-                arguments["repair"] = self._repair
-                answer = await self._verifier.ask(node, "verify-folder", arguments)
+                answer = await self._verifier.ask(
+                    node, CheckFolder(path, task["id"], self._deep, self._repair)
+                )
         except (NoAnswer, Refused) as error:
             return [msgspec.structs.replace(unchecked(node, error), task=task["id"])]
         self._summary.parts += answer["parts"]

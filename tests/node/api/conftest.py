@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from aiohttp import ClientSession, web
+from aiohttp.typedefs import Handler
 
 from collect_node import Client
 from collect_node.schema.tasks import Task
@@ -14,9 +15,8 @@ from node.api.app import create_app
 from node.api.openapi import OpenApiRoutes
 from node.api.request import read_body
 from node.api.response import json_answer
-from node.api.route import Handler, Route, find_routes
+from node.api.route import Route, declare_route, find_routes
 from node.api.server import HttpServer
-from node.services import SERVICES
 from tests.node.running import RunningNode, node, over
 
 __all__ = ["node"]
@@ -28,8 +28,7 @@ _CLASSES = [
     for value in vars(module).values()
     if isinstance(value, type) and value.__module__ == name
 ]
-_OLD = [route for kind in SERVICES for route in kind.routes]
-ROUTES = OpenApiRoutes([*_OLD, *(route for kind in _CLASSES for route in find_routes(kind))], "1").routes
+ROUTES = OpenApiRoutes([route for kind in _CLASSES for route in find_routes(kind)], "1").routes
 """Of a whole node."""
 
 
@@ -69,9 +68,14 @@ async def measure(request: web.Request) -> web.Response:
 
 
 def route(method: str, path: str, handler: Handler) -> Route:
-    return Route(
-        method=method, path=path, handler=handler, name=handler.__name__, about="", tag="test", answers={}
-    )
+    """Declare a route whose handler reads the request itself."""
+
+    @declare_route(method, path, name=handler.__name__, tag="test", body=str, strict=False)
+    async def answer(request: web.Request) -> web.StreamResponse:
+        return await handler(request)
+
+    declared: Route = vars(answer)["routes"][0]
+    return declared
 
 
 @asynccontextmanager
@@ -80,7 +84,7 @@ async def serve(
 ) -> AsyncIterator[str]:
     """GET and POST /small, and `more`. Gives the URL."""
     routes = (route("GET", "/small", hello), route("POST", "/small", measure), *more)
-    app = create_app(routes, (), node_id="a1", version="1.2.3")
+    app = create_app(routes, node_id="a1", version="1.2.3")
     server = await HttpServer.bind("127.0.0.1", 0, tls=tls, most=most)
     await server.serve(app)
     try:

@@ -18,7 +18,7 @@ from typing import Any
 from node.api.request import check_parameters, read_table
 from node.api.route import Route
 from node.api.signature import RequestSignature
-from node.calls import Call
+from node.calls import Call, CallHandler
 from node.problems import Refused
 from node.runtime.calls import Rpc
 from node.service import Host, Service
@@ -33,18 +33,18 @@ Known = tuple[Any, type | None]
 def _list_entry_points(route: Route) -> Iterator[Known]:
     """List the route's method, and the functions that read its arguments."""
     yield route.handler, route.handler.__globals__.get(route.handler.__qualname__.rpartition(".")[0])
-    signatures: list[RequestSignature] = list(route.signature.nested) if route.signature else []
+    signatures: list[RequestSignature] = list(route.signature.nested)
     for signature in signatures:
         signatures += signature.nested
         if inspect.isfunction(signature.function):
             yield signature.function, None
-    if route.signature and route.strict:
+    if route.strict:
         yield check_parameters, None
     if route.parsed_body:
         yield read_table, None
 
 
-def statuses(handler: Route | Callable[..., Any], operations: Mapping[str, Any]) -> set[int]:
+def statuses(handler: Route | Callable[..., Any], operations: Mapping[str, CallHandler]) -> set[int]:
     """Of all refusals that the handler can reach. `operations`: what nodes ask of each other, by name."""
     found: set[int] = set()
     seen: set[Known] = set()
@@ -71,7 +71,7 @@ def _tree(function: Any) -> ast.AST:
 class _Walk:
     """One function: the statuses that stand in it, and what it calls."""
 
-    def __init__(self, function: Any, owner: type | None, operations: Mapping[str, Any]) -> None:
+    def __init__(self, function: Any, owner: type | None, operations: Mapping[str, CallHandler]) -> None:
         self.function, self.owner = inspect.unwrap(function), owner
         self.names = self.function.__globals__
         self.locals: dict[str, type] = {}
@@ -138,8 +138,6 @@ class _Walk:
             case ast.Attribute(value=inner, attr=name):
                 owner = self._type(inner)
                 return attributes(owner).get(name) if owner is not None else None
-            case ast.Call(func=ast.Name(id="part"), args=[_, ast.Name(id=name)]):
-                return _own(self.names.get(name))
             case ast.Call(func=ast.Attribute(value=ast.Name(id="self"), attr=name)):
                 method = getattr(self.owner, name, None)
                 return _own(_hints(method).get("return")) if inspect.isfunction(method) else None

@@ -88,7 +88,7 @@ async def test_a_new_token_counts_and_wrong_ones_are_logged(
     file = tmp_path / "token"
     file.write_text("the-first-token-1\n")
     token = ApiToken(tmp_path, file, new_cluster_key, TokenBearers(AccessTokens()))
-    app, path = create_app((), (), node_id="a1", version="1.2.3"), "/v1/tasks"
+    app, path = create_app((), node_id="a1", version="1.2.3"), "/v1/tasks"
 
     async def accepted(value: str) -> bool:
         try:

@@ -37,7 +37,7 @@ EACH = pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
 
 @pytest.fixture(scope="module")
 def reached(node: RunningNode) -> Reached:
-    return functools.cache(functools.partial(statuses, operations=node.app.driver.rpc._operations))
+    return functools.cache(functools.partial(statuses, operations=node.app.driver.rpc._handlers))
 
 
 @EACH

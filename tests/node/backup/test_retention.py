@@ -12,6 +12,7 @@ import pytest
 
 from collect_node import Client
 from node.app import App
+from node.calls import SubmitTaskFile
 from node.cli.failures import FAILED, PARTLY, USAGE
 from tests.node.backup.conftest import Terminal
 from tests.node.running import RunningNode, local_config, over, ready
@@ -93,9 +94,7 @@ def test_an_id_names_one_of_the_tasks_that_arrived_together(collect: Terminal, l
     async def submit() -> list[str]:
         specs = (task(collect.root, name) | {"name": None, "tenant": "pair"} for name in ("left", "right"))
         call, me = lab.app.driver.rpc.call, lab.app.core.me
-        answers = await asyncio.gather(
-            *(call(me, "create", {"task": one, "key": None}, timeout=30) for one in specs)
-        )
+        answers = await asyncio.gather(*(call(me, SubmitTaskFile(one, None), timeout=30) for one in specs))
         async with Client([lab.url]) as client:
             return [(await over(client, answer[0])).id for answer in answers]
 

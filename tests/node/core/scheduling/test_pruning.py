@@ -70,8 +70,9 @@ def test_verify_checks_a_folder_that_only_pruned_runs_have_filled() -> None:
     desk, task = scheduled(**RANGE)
     for number in range(10):
         run(desk, number, written=int(number == 0))
-    told = {"id": task, "mode": "range", "gaps": [], "written": _written(desk.reader(task))}
-    assert of_folder(told, "a", {"folder": "out", "runs": {}, "problems": [("part", "", "is missing")]})
+    told: Any = {"id": task, "mode": "range", "gaps": [], "written": _written(desk.reader(task))}
+    report: Any = {"folder": "out", "runs": {}, "problems": [("part", "", "is missing")]}
+    assert of_folder(told, "a", report)
 
 
 def test_size_and_calls_stay_flat() -> None:

@@ -14,7 +14,7 @@ from node.core import user_facts
 from node.execution.roots import FolderRoots
 from node.runtime.calls import NoAnswer
 from node.runtime.handoff import decoded, encoded
-from node.services.verify.archives import ArchiveCheck
+from node.services.verify.archives import ArchiveCheck, CheckArchive, ListBatches, ReadArchivedRow, RepairRow
 from node.services.verify.verifier import Verifier
 from state.commands import Pause
 from state.snapshot import Kept
@@ -49,7 +49,7 @@ class Repair:
         self.before: Callable[[], None] = lambda: None
         self.check = ArchiveCheck(node.core, node.driver, self.ask)
 
-    async def ask(self, node: NodeId, _operation: str, _arguments: dict[str, Any]) -> Any:
+    async def ask(self, node: NodeId, _call: ReadArchivedRow) -> Any:
         self.before()
         await asyncio.sleep(0)
         if node not in self.answers:
@@ -64,7 +64,7 @@ class Repair:
         db.close()
 
     async def mend(self) -> bool:
-        answer: dict[str, bool] = await self.check.mend({"slot": 3, "batch": "x"})
+        answer = await self.check.repair_row(RepairRow(3, "x"))
         return answer["mended"]
 
 
@@ -129,7 +129,7 @@ async def test_the_row_of_a_live_batch_is_sent_with_its_newest_facts(repair: Rep
         core.replicator.ledger(slot), batch, [0], Pause(), writer=core.writer, key="w", now_ms=2
     )
     assert await repair.node.driver.write(slot, [wish]) == 1
-    sent = decoded(await repair.check.row({"slot": slot, "batch": batch}))
+    sent = decoded(await repair.check.read_row(ReadArchivedRow(slot, batch)) or b"")
     assert {fact.key for fact in unpacked(sent.data)} > {fact.key for fact in unpacked(stored.data)}
 
 
@@ -143,7 +143,7 @@ async def test_a_damaged_row_does_not_hide_the_others(repair: Repair) -> None:
     assert damaged == [(3, "x")]
     assert [one.batch for _, one in repair.batches.archive.expired(2000)] == ["y"]
     repair.core.replicator.ledger(3)
-    (_, rows, known) = (await repair.check.batches({"first": 3, "last": 4}))[3]
+    (_, rows, known) = (await repair.check.list_batches(ListBatches(3, 4)))[3]
     assert ([name for name, _ in rows], known) == (["y"], ["x"])
 
 
@@ -183,6 +183,6 @@ async def test_a_file_that_this_node_cannot_read_does_not_end_the_verification(
 
     monkeypatch.setattr("node.services.verify.archives.audit", fails)
     verifier = Verifier(repair.core, repair.node.driver, FolderRoots({}))
-    repair.node.driver.rpc.serve(verifier.operations())
+    repair.node.driver.rpc.serve(verifier.calls)
     with pytest.raises(NoAnswer, match="disk"):
-        await verifier.ask(A, "verify-archive", {"at": [-1, ""]})
+        await verifier.ask(A, CheckArchive((-1, "")))

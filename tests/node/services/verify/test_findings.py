@@ -6,34 +6,34 @@ import pytest
 
 from node.services.verify.findings import Batches, behind, diverged, gone, most, of_folder, of_log, unequal
 
-WOUNDS = [[3, "/log/00000003.log", 40, 90], [4, "/log/00000004.log", 0, 16]]
+WOUNDS = [(3, "/log/00000003.log", 40, 90), (4, "/log/00000004.log", 0, 16)]
 DAMAGED = [
-    [7, "w.1", 2, 3, 40, "checksum"],
-    [7, "w.1", 3, 3, 60, "checksum"],
-    [8, "w.1", 1, 4, 16, "checksum"],
+    (7, "w.1", 2, 3, 40, "checksum"),
+    (7, "w.1", 3, 3, 60, "checksum"),
+    (8, "w.1", 1, 4, 16, "checksum"),
 ]
 
 
 def test_a_log_file_is_reported_with_its_own_damage_only() -> None:
-    found = of_log("n", 3, WOUNDS, DAMAGED, None)
+    found = of_log("n", 3, WOUNDS, DAMAGED, mended=None)
     assert [(f.offset, f.repaired, f.remedy) for f in found] == [
         (offset, False, "collect verify --repair") for offset in (40, 40, 60)
     ]
 
 
 def test_a_damaged_file_that_stays_is_not_repaired() -> None:
-    found = of_log("n", 3, WOUNDS, DAMAGED, {"folded": 1, "gone": False})
+    found = of_log("n", 3, WOUNDS, DAMAGED, mended=False)
     assert [finding.repaired for finding in found] == [False] * 3
     assert "repair again" in found[0].remedy
-    found = of_log("n", 3, WOUNDS, DAMAGED, {"folded": 1, "gone": True})
+    found = of_log("n", 3, WOUNDS, DAMAGED, mended=True)
     assert [(finding.repaired, finding.remedy) for finding in found] == [(True, "")] * 3
 
 
-def task(**more: Any) -> dict[str, Any]:
+def task(**more: Any) -> Any:
     return {"id": "t", "mode": "full", "written": {"r1": 10}, "only": True, "gaps": [], "field": None, **more}
 
 
-def answer(**more: Any) -> dict[str, Any]:
+def answer(**more: Any) -> Any:
     return {"folder": "/out", "runs": {"r1": 10}, "problems": [], "repaired": False, **more}
 
 

@@ -3,11 +3,12 @@
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
-from node.services.verify.logs import DiskCheck, Mender
+from node.services.verify.logs import CheckEnvelopes, CheckLogFile, DiskCheck, Mender, RepairLogFile
 from state.document import Item
 from tests.node.runtime.alone import LoneNode, restarted
 
@@ -20,15 +21,15 @@ class CheckedNode(LoneNode):
         self.check, self.mender = DiskCheck(self.driver), Mender(self.driver)
         self.file = self.storage.folder / "00000001.log"
 
-    async def damaged(self) -> list[list[object]]:
-        found: list[list[object]] = (await self.check.log({"at": [-1, "", 0]}))["damaged"]
+    async def damaged(self) -> list[Any]:
+        found: list[Any] = (await self.check.check_envelopes(CheckEnvelopes((-1, "", 0))))["damaged"]
         return found
 
-    async def wounds(self) -> list[list[object]]:
-        found: list[list[object]] = []
+    async def wounds(self) -> list[Any]:
+        found: list[Any] = []
         number: int | None = 0
         while number is not None:
-            answer = await self.check.files({"after": number})
+            answer: Any = await self.check.check_file(CheckLogFile(number))
             found += answer["wounds"]
             number = answer["next"]
         return found
@@ -59,7 +60,7 @@ async def test_a_damaged_file_is_replaced_while_writes_go_on(node: CheckedNode, 
     assert len(await node.damaged()) >= 2
     assert 0 in {wound[2] for wound in await node.wounds()}
     more = asyncio.gather(*(node.submit(f"more {number}") for number in range(20)))
-    mended = await node.mender.mend({"file": 1})
+    mended = await node.mender.repair_file(RepairLogFile(1))
     await more
     assert mended["gone"]
     assert not node.file.exists()
@@ -74,14 +75,14 @@ async def test_a_file_stays_while_something_in_it_is_needed(node: CheckedNode) -
     ledger = node.core.replicator.ledger(node.storage.places.slots_in(1)[0])
     ledger.unresolved[1, 1] = Item(1, None, 1, b""), 1
     with capture_logs() as logged:
-        assert not (await node.mender.mend({"file": 1}))["gone"]
+        assert not (await node.mender.repair_file(RepairLogFile(1)))["gone"]
     assert "could not be repaired" in logged[-1]["event"]
     assert node.file.exists()
     ledger.unresolved.clear()
-    assert (await node.mender.mend({"file": 1}))["gone"]
+    assert (await node.mender.repair_file(RepairLogFile(1)))["gone"]
 
 
 async def test_a_file_that_was_put_aside_is_not_looked_for_again(node: CheckedNode) -> None:
     node.flip(40)
-    assert (await node.mender.mend({"file": 1}))["gone"]
-    assert await node.mender.mend({"file": 1}) == {"folded": 0, "gone": True}
+    assert (await node.mender.repair_file(RepairLogFile(1)))["gone"]
+    assert await node.mender.repair_file(RepairLogFile(1)) == {"folded": 0, "gone": True}

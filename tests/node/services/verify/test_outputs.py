@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from collect_node.plugin.testing import FolderRoots
-from node.services.verify.outputs import Answers, check
+from node.services.verify.outputs import Answers, CheckFolder, ListOutputs, check
 from plugins.files.stores.store import FolderStore
 from plugins.files.writing.sink import MANIFEST
 from sharding.ids import parse
@@ -31,7 +31,7 @@ def store_of(folder: Path) -> FolderStore:
 
 
 def looked(folder: Path, **how: bool) -> dict[str, Any]:
-    found = check(store_of(folder), "t", **{"deep": True, "repair": False, **how})
+    found = dict(check(store_of(folder), CheckFolder("out", "t", **{"deep": True, "repair": False, **how})))
     return {name: found[name] for name in SOUND}
 
 
@@ -73,7 +73,7 @@ async def test_a_manifest_is_not_rebuilt_from_some_of_the_commit_records(tmp_pat
 async def test_the_folder_of_another_task_is_left_alone(tmp_path: Path) -> None:
     folder = await published(tmp_path)
     whole = (folder / MANIFEST).read_bytes()
-    found = check(store_of(folder), "other", deep=True, repair=True)
+    found = check(store_of(folder), CheckFolder("out", "other", deep=True, repair=True))
     assert found["problems"] == [("manifest", MANIFEST, "belongs to task t")]
     assert (folder / MANIFEST).read_bytes() == whole
 
@@ -109,5 +109,5 @@ async def test_archived_tasks_are_checked_as_well(tmp_path: Path) -> None:
     async with host_of(desk, tmp_path) as host:
         archive(host.driver.compactor, at.slot, at.batch)
         assert at.batch not in desk.core.replicator.ledger(at.slot).batches
-        page = await Answers(desk.core, host.driver).tasks({"slots": list(range(8)), "after": [-1, "", -1]})
+        page = await Answers(desk.core, host.driver).list_outputs(ListOutputs(list(range(8)), (-1, "", -1)))
     assert [(found["id"], found["written"]) for found in page["tasks"]] == [(task, {"0-submit": 7})]

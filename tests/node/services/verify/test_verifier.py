@@ -23,7 +23,7 @@ from tests.node.wire import Wire
 A, B = NodeId("a"), NodeId("b")
 
 
-async def busy(_: dict[str, Any]) -> Any:
+async def busy(_call: object) -> Any:
     raise refuse(503, "busy", "node b is busy")
 
 
@@ -34,8 +34,8 @@ async def verified(folder: Path, *refused: str) -> tuple[list[Finding], VerifySu
     node.start()
     node.core.members({one: member(one) for one in (A, B)}, 1.0, 1)
     verifier = Verifier(node.core, node.driver, FolderRoots({}))
-    node.driver.rpc.serve(verifier.operations())
-    wire.join(B, {**verifier.operations(), **dict.fromkeys(refused, busy)})
+    node.driver.rpc.serve(verifier.calls)
+    wire.join(B, {**verifier.calls, **{name: verifier.calls[name]._replace(answer=busy) for name in refused}})
     lines = [line async for line in verifier.run(repair=False, deep=False)]
     await node.driver.close()
     assert lines[-1].summary is not None
