@@ -6,6 +6,7 @@ key plus the group's number, so resending the same body through any node yields 
 
 import asyncio
 import contextlib
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Iterable
 
 import msgspec
@@ -137,10 +138,10 @@ class Batch:
 
 def split_group(checked: Iterable[tuple[int, Checked]]) -> list[tuple[str, list[tuple[int, Checked]]]]:
     """The submits of one group, each with a suffix for its key: one per tenant, and one for each named task."""
-    parts: dict[str, list[tuple[int, Checked]]] = {}
+    parts: defaultdict[str, list[tuple[int, Checked]]] = defaultdict(list)
     for index, spec in checked:
         part = "" if spec.name is None else f"/{index}"
-        parts.setdefault(f"/{spec.tenant}{part}", []).append((index, spec))
+        parts[f"/{spec.tenant}{part}"].append((index, spec))
     return list(parts.items())
 
 
