@@ -94,7 +94,9 @@ class HeldLock(Protocol):
     """A lock that this plugin holds. `number`: its fencing token, which grows each time the lock is taken."""
 
     @property
-    def number(self) -> int: ...
+    def number(self) -> int:
+        """The fencing token of the lock, which grows each time the lock is acquired."""
+
     @property
     def lost(self) -> bool:
         """Whether the lock could not be renewed in time. Another holder may have it now."""

@@ -57,6 +57,7 @@ class FolderRoots:
         self._base = base.resolve()
 
     def resolve(self, path: str) -> Path:
+        """Return the absolute path. Raises Permanent if it leads out of the folder."""
         _, _, relative = path.rpartition(":")
         resolved = (self._base / relative).resolve()
         if not resolved.is_relative_to(self._base):
@@ -64,6 +65,7 @@ class FolderRoots:
         return resolved
 
     def open_tree(self, path: str) -> tuple[Tree, str]:
+        """Return the folder as a `Tree`, and the path within it."""
         return Tree(self._base), path.rpartition(":")[2]
 
 
@@ -74,6 +76,7 @@ class FreeBudget:
         self.taken = 0.0
 
     async def take(self, amount: float = 1) -> None:
+        """Add `amount` to `taken`, without waiting."""
         self.taken += amount
 
 
@@ -84,6 +87,7 @@ class MemoryMetrics:
         self.counts: collections.Counter[str] = collections.Counter()
 
     def count(self, name: str, amount: int = 1) -> None:
+        """Add `amount` to `counts[name]`."""
         self.counts[name] += amount
 
 
@@ -94,9 +98,11 @@ class MemoryCache:
         self.entries: dict[tuple[str, str], bytes] = {}
 
     async def get(self, kind: str, keys: Sequence[str], **_: Any) -> dict[str, bytes]:
+        """Return the stored entries of these keys."""
         return {key: self.entries[kind, key] for key in keys if (kind, key) in self.entries}
 
     async def put(self, kind: str, entries: Mapping[str, bytes], **_: Any) -> None:
+        """Store the entries. They never expire."""
         self.entries |= {(kind, key): value for key, value in entries.items()}
 
 

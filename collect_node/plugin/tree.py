@@ -55,6 +55,7 @@ class OpenFolder:
         self.close()
 
     def close(self) -> None:
+        """Close the folder's descriptor. A second call does nothing."""
         descriptor, self.descriptor = self.descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
