@@ -10,13 +10,14 @@ reports the other as broken.
 
 import functools
 import importlib.metadata
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, cast
 
 import msgspec
 
 from collect_node.plugin import Permanent, Plugin, Sink, Source, Transform
 from collect_node.plugin.base import find_fault
+from collect_node.plugin.data import OutputFiles
 from plugins.option_decoding import build_schema, find_nearest_name
 
 OWN = "collect-node"
@@ -117,6 +118,11 @@ class Registry:
     def find_source(self, name: str) -> type[Source] | None:
         """Return the class, or None if there is no working source of this name."""
         return cast("type[Source] | None", self.find("collector", name))
+
+    def locate_output(self, table: Mapping[str, Any]) -> OutputFiles | None:
+        """Return the files that the sink with this table of a task writes; None if it writes none, or is unknown."""
+        plugin, path = cast("type[Sink] | None", self.find("sink", table["plugin"])), table.get("path")
+        return plugin.locate_output(path) if plugin is not None and isinstance(path, str) else None
 
     def collector(self, name: str) -> type[Source]:
         return self.get("collector", name)

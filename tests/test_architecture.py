@@ -229,6 +229,11 @@ def test_no_member_of_a_plugin_is_looked_up_by_name() -> None:
     assert not wrong
 
 
+def test_the_node_knows_no_internals_of_file_sinks() -> None:
+    modules = {module for path in sources(ROOT / "node") for module, _ in imports(path)}
+    assert not [module for module in modules if below(module, ("plugins.files.writing",))]
+
+
 def test_importing_the_contract_loads_only_msgspec() -> None:
     script = (
         "import sys; old = {*sys.modules}; import collect_node.plugin.testing; print(*{*sys.modules} - old)"

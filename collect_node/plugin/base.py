@@ -17,7 +17,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, get_args
 
-from collect_node.plugin.context import PluginContext
+from collect_node.plugin.context import PluginContext, Roots
 from collect_node.plugin.data import (
     Batch,
     Checkpoint,
@@ -25,6 +25,9 @@ from collect_node.plugin.data import (
     CollectRequest,
     Effect,
     Erasure,
+    ExportPiece,
+    FolderReport,
+    OutputFiles,
     Position,
     Record,
     RunSummary,
@@ -324,6 +327,38 @@ class Sink(Plugin[OptionsT]):
             context: Names the task and the run.
             shards: The keys of the shards to look up.
             discard: Also remove the rest of a shard that has lost records, so that `open` finds it empty.
+
+        """
+        raise NotImplementedError
+
+    @classmethod
+    def locate_output(cls, path: str) -> OutputFiles | None:
+        """Say which files the sink writes if its option `path` has this value. It then needs `export` and `verify`."""
+        return None
+
+    @classmethod
+    def export(cls, roots: Roots, path: str, at: tuple[int, int], seen: str) -> ExportPiece:
+        """Read a piece of the published result, for `collect export`. Raise `Permanent` if that is impossible.
+
+        Args:
+            roots: The folders of the node.
+            path: The sink's option `path`.
+            at: (0, 0) for the first piece, then the `next` of the previous one.
+            seen: "" for the first piece, then the `seen` of the previous one. Use it to notice a replaced result.
+
+        """
+        raise NotImplementedError
+
+    @staticmethod
+    def verify(roots: Roots, folder: str, task: str, *, deep: bool, repair: bool) -> FolderReport:
+        """Check the published files, for `collect verify`. Runs in a thread.
+
+        Args:
+            roots: The folders of the node.
+            folder: The `folder` from `locate_output`.
+            task: The id of the task that should own it.
+            deep: Read all files and compare their checksums.
+            repair: Rebuild what can be rebuilt from the sink's own state.
 
         """
         raise NotImplementedError

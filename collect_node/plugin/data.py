@@ -5,7 +5,7 @@ import datetime as dt
 import enum
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, TypedDict
 from urllib.parse import unquote
 
 import msgspec
@@ -346,3 +346,46 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     def cutoff_day(self) -> str:
         """A date for stores that compare times as text. Any text below it is earlier than `before`, in any zone."""
         return str(dt.date.fromisoformat(self.before[:10]) - dt.timedelta(days=1))
+
+
+class OutputFiles(msgspec.Struct, frozen=True):
+    """Where a sink puts its files, as `Sink.locate_output` returns it. Paths are `root:relative`, or URLs.
+
+    Attributes:
+        folder: The folder that `Sink.verify` checks.
+        example: A typical path of a result file. A task whose source would read it is refused.
+        export_obstacle: Why the files cannot be exported as one, and what to do instead; "" if they can.
+
+    """
+
+    folder: str
+    example: str
+    export_obstacle: str = ""
+
+
+class ExportPiece(msgspec.Struct):
+    """About 1 MiB of an exported result. `next` and `seen` are passed to the next `Sink.export`; None: it has ended."""
+
+    data: bytes
+    next: tuple[int, int] | None
+    seen: str = ""
+
+
+class FolderReport(TypedDict):
+    """What `Sink.verify` has found in a `folder`.
+
+    Attributes:
+        runs: Run id -> its published records.
+        parts: The number of result files.
+        bytes: Their total size.
+        problems: For each: its kind ("part" or "manifest"), the file, and what is wrong.
+        repaired: Whether the problems of the kind "manifest" were repaired.
+
+    """
+
+    folder: str
+    runs: dict[str, int]
+    parts: int
+    bytes: int
+    problems: list[tuple[str, str, str]]
+    repaired: bool

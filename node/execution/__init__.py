@@ -15,7 +15,6 @@ delivery never depends on them.
     bundle           runs many small jobs of one shape, without a pipeline for each
     trial            reads the first records of a source, without a sink
     pipeline         runs one shard: source -> transforms -> sinks -> commit
-    transforms       sends batches through the transforms of a shard
     sinks            writes to the sinks of a shard and tracks the position of each
     sink_check       checks that a sink and the mesh agree about the earlier runs and the finished shards
     progress         counts records and reports the progress of a shard

@@ -13,9 +13,9 @@ from collect_node.plugin import CollectContext, Permanent, Range, Record, ShardP
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey
 from node.execution.dead_letters import DeadLetters
+from node.execution.pipeline import ShardTransforms
 from node.execution.plugins import JobPlugins
 from node.execution.secrets import clean, scrub_record
-from node.execution.transforms import ShardTransforms
 from node.spec.effective import lower_bound
 
 WITHIN = 15.0

@@ -14,10 +14,11 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 import msgspec
 
 from collect_node.plugin import PluginOptions, Source
+from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.options import PluginUsage
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from collect_node.schema.access import TenantPolicy
-from collect_node.schema.spec import NAME, TASK_NAME, NewTask, PlacementSpec, TaskSpec
+from collect_node.schema.spec import NAME, TASK_NAME, NewTask, PlacementSpec, PluginTable, TaskSpec
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MOST
 from node.spec.effective import Shape
@@ -29,7 +30,6 @@ from node.spec.rules import check_rules, require_section
 from node.spec.sinks import split_sinks
 from node.spec.tenant_grants import DEFAULT, context_for
 from node.spec.units import with_numbers
-from plugins.files.writing.sink import SUFFIXES
 from plugins.option_renames import to_stored_spelling
 from plugins.registry import Registry
 
@@ -256,7 +256,7 @@ class SpecChecker:
             if not problems.has_error_at(pointer):
                 check_fields(steps, table, pointer, problems)
             wrong = problems.has_error_at("/source") or problems.has_error_at(pointer)
-            if not wrong and _reads_itself(spec.source, table):
+            if not wrong and _reads_itself(spec.source, plugins.registry.locate_output(table)):
                 problems.add(
                     f"{pointer}/path",
                     "lies where the source reads: the next run would read the result of this one",
@@ -312,19 +312,16 @@ def _check_depth(task: Any, problems: Problems) -> None:
         problems.add(f"/{escape(key)}", message, remedy="use fewer tables and lists within each other")
 
 
-def _reads_itself(source: Any, sink: Any) -> bool:
-    """Whether the path of the source matches a file that the sink writes."""
-    suffixes = SUFFIXES.get(str(sink.get("plugin"))) if isinstance(sink, dict) else None
-    paths = source.get("path"), sink.get("path") if suffixes else None
-    if suffixes is None or not all(isinstance(path, str) for path in paths):
+def _reads_itself(source: PluginTable, output: OutputFiles | None) -> bool:
+    """Check whether the path of the source matches a file that the sink writes."""
+    if output is None or not isinstance(source.get("path"), str):
         return False
-    (root, pattern), (other, target) = map(split_path, paths)
-    one_file = target.lower().endswith(suffixes)
+    (root, pattern), (other, target) = split_path(source["path"]), split_path(output.example)
     if root != other:
         return False
     if is_pattern(pattern) and max(len(pattern), len(target)) > MAX_MATCHED:
         return f"{target}/".startswith(get_fixed_prefix(pattern))
-    return matches_pattern(target if one_file else f"{target}/0{suffixes[0]}", pattern)
+    return matches_pattern(target, pattern)
 
 
 def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: Problems) -> None:

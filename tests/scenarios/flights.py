@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 import pytest
 from pyarrow import csv as arrow_csv
 
-from plugins.files.writing.sink import MANIFEST
+from plugins.files.writing.commits import MANIFEST
 from tests.plugins.databases import Base
 
 SOURCE = Path(__file__).parents[3] / "shared" / "data" / "flights.csv.zip"

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from collect_node.schema.tasks import Task
-from plugins.files.writing.sink import MANIFEST
+from plugins.files.writing.commits import MANIFEST
 from tests.scenarios.mesh import (
     Node,
     Place,

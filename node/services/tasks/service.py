@@ -61,7 +61,7 @@ class Tasks(Service):
             SubmitPlans(host, replicas, self.submits),
             Trials(host, self.submits),
             TaskControls(replicas, self.submits, self.lists),
-            TaskExports(host.rpc, replicas),
+            TaskExports(host.registry, host.rpc, replicas),
             Histories(host, replicas, self.submits),
         )
         self.calls = find_handlers(
@@ -69,7 +69,7 @@ class Tasks(Service):
             TaskCreator(store),
             TaskChanger(store, host.registry),
             SlotSearch(host.core, host.driver.compactor),
-            Exporter(host.roots, host.quotas.policy_of),
+            Exporter(host.registry, host.roots, host.quotas.policy_of),
             LetterWrites(host, store),
             LatencyProbe(host.rules),
         )

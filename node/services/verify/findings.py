@@ -2,8 +2,9 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
+from collect_node.plugin.data import FolderReport
 from collect_node.schema.tasks import Finding
 from gossip.identity import NodeId
 from sharding.slots import LOCAL, shown
@@ -31,7 +32,7 @@ DamagedEnvelope = tuple[int, str, int, int, int, str]
 
 class TaskOutputs(TypedDict):
     """What the ledger says about a task's folders. `only`: the task has one sink. `written`: run -> records.
-    `nodes`: those that can reach the folders.
+    `nodes`: those that can reach the folders. `plugins`: folder -> sink, unless the built-in file sinks can check it.
     """
 
     id: str
@@ -43,17 +44,7 @@ class TaskOutputs(TypedDict):
     gaps: Sequence[Sequence[Any]]
     field: str | None
     nodes: list[NodeId]
-
-
-class FolderReport(TypedDict):
-    """What a folder holds. `runs`: run -> records. `problems`: (kind of finding, file, what is wrong)."""
-
-    folder: str
-    runs: dict[str, int]
-    parts: int
-    bytes: int
-    problems: list[tuple[str, str, str]]
-    repaired: bool
+    plugins: NotRequired[dict[str, str]]
 
 
 def _suggest_repair(otherwise: str, *, mended: bool | None) -> str:

@@ -1,16 +1,11 @@
-"""Checks the published folder of a file sink against its manifest, and the manifest against the commit records.
-
-Also answers the verifier's requests about this node's slots and tasks, a piece at a time.
-"""
+"""Answers the verifier's requests about this node's slots, tasks and published folders, a piece at a time."""
 
 import asyncio
-import hashlib
 from collections.abc import Iterator
 from typing import Any, NotRequired, TypedDict
 
-import msgspec
-
 from collect_node.plugin import Permanent
+from collect_node.plugin.data import FolderReport
 from collect_node.plugin.tree import OutsideRoot
 from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.identity import NodeId
@@ -21,29 +16,25 @@ from node.core.scheduling.eligibility import root_refusals
 from node.core.task_view import TaskReader
 from node.execution.roots import DEFAULT, FolderRoots, split
 from node.runtime.driver import CoreDriver
-from node.services.verify.findings import FolderReport, TaskOutputs, View
+from node.services.verify.findings import TaskOutputs, View
 from node.spec.tenant_grants import own_folder
-from plugins.files.stores.store import FolderStore, Store
-from plugins.files.writing.commits import Chain, encode_manifest, markers
-from plugins.files.writing.sink import MANIFEST, OWNER, SUFFIXES, Owner, placed
-from plugins.runs import select_result
+from plugins.registry import Registry
 from sharding.ids import TaskId
 from state import merge
 from state.ledger import Ledger
 
-BLOCK = 1 << 20
-
-Problem = tuple[str, str, str]
-"""(kind of finding, file, what)"""
+FILE_SINK = "jsonl"
+"""Stands for all built-in file sinks, whose folders are checked alike."""
 
 
-class CheckFolder(Call[FolderReport], name="verify-folder"):
+class CheckFolder(Call[FolderReport], name="verify-folder", omit_defaults=True):
     """Verifier -> a node that can reach the folder: check what a task has published there."""
 
     path: str
     task: str
     deep: bool
     repair: bool
+    plugin: str = FILE_SINK
 
 
 class HashSlots(Call[dict[int, View]], name="verify-slots"):
@@ -75,128 +66,21 @@ class ListOutputs(Call[OutputPage], name="verify-tasks"):
 
 
 class FolderCheck:
-    def __init__(self, roots: FolderRoots) -> None:
-        self._roots = roots
+    def __init__(self, registry: Registry, roots: FolderRoots) -> None:
+        self._registry, self._roots = registry, roots
 
     @handles
     async def _check_folder(self, call: CheckFolder) -> FolderReport:
         try:
-            return await asyncio.to_thread(check, FolderStore(self._roots, call.path), call)
+            verify = self._registry.sink(call.plugin).verify
+            return await asyncio.to_thread(
+                verify, self._roots, call.path, call.task, deep=call.deep, repair=call.repair
+            )
         except (Permanent, OutsideRoot) as error:
             problems = [("unchecked", "", str(error))]
             return FolderReport(
                 folder=call.path, runs={}, parts=0, bytes=0, problems=problems, repaired=False
             )
-
-
-def check(store: Store, call: CheckFolder) -> FolderReport:
-    task, repaired = call.task, False
-    found, problems = _manifest(store, task)
-    if problems and call.repair:
-        repaired = _write_again(store, task)
-        found, left = _manifest(store, task)
-        problems = left or problems
-        repaired = repaired and not left
-    parts = found.get("parts", [])
-    problems += [problem for part in parts if (problem := _part(store, part, deep=call.deep)) is not None]
-    problems += _extra(store, {part["file"] for part in parts})
-    runs: dict[str, int] = dict.fromkeys(found.get("runs", []), 0) | found.get("erased", {})
-    for part in parts:
-        runs[part["run"]] = runs.get(part["run"], 0) + part["records"]
-    size = sum(part["bytes"] for part in parts)
-    return FolderReport(
-        folder=call.path, runs=runs, parts=len(parts), bytes=size, problems=problems, repaired=repaired
-    )
-
-
-def _manifest(store: Store, task: str) -> tuple[dict[str, Any], list[Problem]]:
-    """The manifest, empty if it cannot be read, and any problems found in comparing it with the commit records."""
-    try:
-        content = store.read(MANIFEST)
-        if content is None:
-            return {}, [("manifest", MANIFEST, "is missing")]
-        found = msgspec.json.decode(content, type=dict[str, Any])
-    except OutsideRoot:  # nobody can tell what is there
-        raise
-    except (OSError, msgspec.DecodeError) as error:
-        return {}, [("manifest", MANIFEST, f"cannot be read: {error}")]
-    if found.get("task") != task:
-        return {}, [("manifest", MANIFEST, f"belongs to task {found.get('task')}")]
-    try:
-        wanted = _from_records(store, task)
-    except Permanent as error:
-        return found, [("manifest", "_commits", str(error))]
-    if content != wanted:
-        return found, [("manifest", MANIFEST, "is not what the commit records say")]
-    return found, []
-
-
-def _from_records(store: Store, task: str) -> bytes:
-    """The manifest, which is a pure function of the commit records and markers. Raises Permanent."""
-    done = markers(store)
-    result = select_result(done)
-    listed = {mark.run: mark.shards for mark in done if mark.run in result.runs}
-    chains = []
-    for run in result.runs:
-        for shard in listed[run]:
-            chain = Chain.of(store, run, shard).read()
-            if not chain or not chain[-1].sealed or chain[0].task != task:
-                raise Permanent(
-                    f"commit records of run {run}, shard {shard} are missing", code="sink-damaged"
-                )
-            chains.append(chain)
-    return encode_manifest(task, result, chains)
-
-
-def _write_again(store: Store, task: str) -> bool:
-    """Write the manifest from the commit records, unless there are none."""
-    try:
-        owner = msgspec.json.decode(store.read(OWNER) or b"", type=Owner)
-        if owner.task != task or not markers(store):
-            return False
-        before, content = b"", _from_records(store, task)
-        while before != content:  # a run may be published meanwhile
-            store.replace(MANIFEST, content)
-            before, content = content, _from_records(store, task)
-    except (Permanent, OSError, msgspec.DecodeError):
-        return False
-    return True
-
-
-def _part(store: Store, part: dict[str, Any], *, deep: bool) -> Problem | None:
-    name = part["file"]
-    try:
-        size = store.size(name)
-        if size is None:
-            return ("part", name, f"is missing, with {part['records']} records")
-        if size != part["bytes"]:
-            return ("part", name, f"has {size} bytes; the manifest says {part['bytes']}")
-        if deep and _sha256(store, name) != part["sha256"]:
-            return ("part", name, "its content is not what was written: the sha256 differs")
-    except OSError as error:
-        return ("part", name, f"cannot be read: {error.strerror}")
-    return None
-
-
-def _sha256(store: Store, name: str) -> str:
-    digest = hashlib.sha256()
-    with store.open(name) as file:
-        while block := file.read(BLOCK):
-            digest.update(block)
-    return digest.hexdigest()
-
-
-def _extra(store: Store, named: set[str]) -> list[Problem]:
-    found = sorted(set(_visible(store, "")) - named) if named else []
-    return [("part", name, "is in the folder and not in the manifest") for name in found]
-
-
-def _visible(store: Store, folder: str) -> Iterator[str]:
-    """The files in a folder and in its partitions that a reader would treat as results."""
-    yield from (f"{folder}{name}" for name in store.files(folder) if name[0] not in "._")
-    for inner in store.folders(folder):
-        if inner[0] not in "._":
-            yield from _visible(store, f"{folder}{inner}/")
 
 
 PAGE = 100
@@ -210,8 +94,8 @@ _DISCARDS = b'"sink":[{"plugin":"discard"}]'
 
 
 class Answers:
-    def __init__(self, core: Core, driver: CoreDriver) -> None:
-        self._core, self._driver = core, driver
+    def __init__(self, core: Core, driver: CoreDriver, registry: Registry) -> None:
+        self._core, self._driver, self._registry = core, driver, registry
 
     @handles
     async def _hash_slots(self, call: HashSlots) -> dict[int, View]:
@@ -247,7 +131,7 @@ class Answers:
                         reader := self._read(ledger, name, place, spec)
                     ) is None:
                         continue
-                    for kind in _list_skipped_sinks(reader):
+                    for kind in _list_skipped_sinks(self._registry, reader):
                         skipped.setdefault(kind, []).append(reader.entry.name or str(reader.id))
                     if (shown := self._task(reader)) is not None:
                         found.append(shown)
@@ -287,21 +171,30 @@ class Answers:
         return reader if has_run and not reader.desired.deleted else None
 
     def _task(self, reader: TaskReader) -> TaskOutputs | None:
-        sinks, state = list(filter(_is_folder, reader.effective.spec.sink)), reader.state()[0]
+        spec, state, registry = reader.effective.spec, reader.state()[0], self._registry
+        sinks = {
+            folder: sink["plugin"]
+            for sink in spec.sink
+            if (folder := _find_folder(registry, sink, spec)) is not None
+        }
         if not sinks or state in ACTIVE:
             return None
         coverage = reader.coverage()
-        return {
+        outputs: TaskOutputs = {
             "id": str(reader.id),
-            "mode": reader.effective.spec.mode,
+            "mode": spec.mode,
             "state": state,
-            "paths": [_folder_of(sink, reader.effective.spec) for sink in sinks],
-            "only": len(reader.effective.spec.sink) == 1,
+            "paths": list(sinks),
+            "only": len(spec.sink) == 1,
             "written": _written(reader),
             "gaps": coverage.gaps if state in ("succeeded", "partial") else [],
             "field": coverage.field,
             "nodes": self._nodes(reader),
         }
+        for folder, name in sinks.items():
+            if registry.sink(name).verify is not registry.sink(FILE_SINK).verify:
+                outputs.setdefault("plugins", {})[folder] = name
+        return outputs
 
     def _nodes(self, reader: TaskReader) -> list[NodeId]:
         """The live nodes that can reach its folders; this one first."""
@@ -311,29 +204,27 @@ class Answers:
         return sorted(able, key=lambda node: (node != self._core.me, node))
 
 
-def _is_folder(sink: PluginTable) -> bool:
-    return sink["plugin"] in SUFFIXES and "://" not in sink["path"]
-
-
-def _list_skipped_sinks(reader: TaskReader) -> set[str]:
+def _list_skipped_sinks(registry: Registry, reader: TaskReader) -> set[str]:
     """Describe the sinks of a task that may hold records, but that are not checked."""
     kinds = set()
     for sink in reader.effective.spec.sink:
-        if _is_folder(sink):
+        if _find_folder(registry, sink, reader.effective.spec) is not None:
             if reader.state()[0] in ACTIVE and reader.last_run_state():
                 kinds.add("folders into which a run is writing now")
-        elif sink["plugin"] in SUFFIXES:
+        elif registry.locate_output(sink):
             kinds.add(f"{sink['plugin']} sinks in {sink['path'].partition('://')[0].upper()}")
         elif sink["plugin"] != "discard":
             kinds.add(f"{sink['plugin']} sinks")
     return kinds
 
 
-def _folder_of(sink: PluginTable, spec: TaskSpec) -> str:
-    """The sink's folder, as a path in the node's roots."""
-    path = placed(sink["path"], sink["plugin"])[0]
-    root, relative = split(path)
-    return f"{own_folder(spec.tenant)}/{relative}" if spec.isolated and root == DEFAULT else path
+def _find_folder(registry: Registry, sink: PluginTable, spec: TaskSpec) -> str | None:
+    """Return the sink's folder, as a path in the node's roots; None if it writes no files below a root."""
+    output = registry.locate_output(sink)
+    if output is None or "://" in output.folder:
+        return None
+    root, relative = split(output.folder)
+    return f"{own_folder(spec.tenant)}/{relative}" if spec.isolated and root == DEFAULT else output.folder
 
 
 def _written(reader: TaskReader) -> dict[str, int]:

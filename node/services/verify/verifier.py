@@ -43,7 +43,16 @@ from node.services.verify.logs import (
     Mender,
     RepairLogFile,
 )
-from node.services.verify.outputs import Answers, CheckFolder, FolderCheck, HashSlots, ListOutputs, ReadHeads
+from node.services.verify.outputs import (
+    FILE_SINK,
+    Answers,
+    CheckFolder,
+    FolderCheck,
+    HashSlots,
+    ListOutputs,
+    ReadHeads,
+)
+from plugins.registry import Registry
 from sharding.slots import slot_in
 
 TIMEOUT = 60.0
@@ -61,7 +70,7 @@ class Verify(Service):
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         mirrors = [name for name in MIRRORS if name in host.config.stores]
-        self._verifier = Verifier(host.core, host.driver, host.roots, mirrors)
+        self._verifier = Verifier(host.core, host.driver, host.registry, host.roots, mirrors)
         self.calls = self._verifier.calls
 
     @post(
@@ -88,7 +97,12 @@ class Verifier:
     """`routes`: the regions, and which node answers for which slots. `mirrors`: the stores to compare."""
 
     def __init__(
-        self, core: Core, driver: CoreDriver, roots: FolderRoots, mirrors: Sequence[str] = ()
+        self,
+        core: Core,
+        driver: CoreDriver,
+        registry: Registry,
+        roots: FolderRoots,
+        mirrors: Sequence[str] = (),
     ) -> None:
         self.mirrors = mirrors
         self._core, self._rpc = core, driver.rpc
@@ -96,7 +110,7 @@ class Verifier:
         driver.storage.on_damage.append(mender.heal)
         driver.storage.batches.on_damage.append(archives.heal)
         self.calls = find_handlers(
-            DiskCheck(driver), Answers(core, driver), FolderCheck(roots), mender, archives
+            DiskCheck(driver), Answers(core, driver, registry), FolderCheck(registry, roots), mender, archives
         )
         self.routes = Routes(core)
 
@@ -371,13 +385,13 @@ class _Verification:
         if node is None:
             what = f"no live node that answers can reach its folder {path}"
             return [Finding(kind="unchecked", task=task["id"], file=path, what=what)]
+        plugin = task.get("plugins", {}).get(path, FILE_SINK)
+        call = CheckFolder(path, task["id"], self._deep, repair=False, plugin=plugin)
         try:
-            answer = await self._verifier.ask(node, CheckFolder(path, task["id"], self._deep, repair=False))
+            answer = await self._verifier.ask(node, call)
             if of_folder(task, node, answer):
                 await asyncio.sleep(PAUSE)
-                answer = await self._verifier.ask(
-                    node, CheckFolder(path, task["id"], self._deep, self._repair)
-                )
+                answer = await self._verifier.ask(node, msgspec.structs.replace(call, repair=self._repair))
         except (NoAnswer, Refused) as error:
             return [msgspec.structs.replace(unchecked(node, error), task=task["id"])]
         self._summary.parts += answer["parts"]

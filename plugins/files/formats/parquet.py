@@ -28,6 +28,7 @@ from collect_node.plugin import (
     SinkContext,
     ordering,
 )
+from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import about, require_package
 from plugins.files.reading.casts import Type
@@ -382,6 +383,15 @@ class ParquetSink(FileSink):
         """`Batch.fields` of the batch."""
         self._mixed: list[tuple[pa.Table, list[str]]] = []
         """Rows of many partitions, with the folder of each row. Small tables would need much memory."""
+
+    @classmethod
+    def locate_output(cls, path: str) -> OutputFiles:
+        output = super().locate_output(path)
+        obstacle = (
+            f"Parquet files cannot be joined byte by byte; read them at {path}, or let the sink write one file, with a "
+            'path like "out/x.parquet"'
+        )
+        return OutputFiles(path, output.example, obstacle) if output.folder == path else output
 
     async def open(self, context: SinkContext) -> Checkpoint:
         checkpoint = await super().open(context)

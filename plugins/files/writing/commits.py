@@ -25,12 +25,22 @@ from plugins.files.stores.store import Store
 from plugins.positions import encode_position
 from plugins.runs import PublishedResult
 
+OWNER = ".collect-owner"
+MANIFEST = "_manifest.json"
 COMMITS = "_commits"
 OPENED = "@run"
 PUBLISHED = "@published="
 _SAFE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._:+-]{0,63}")
 
 Stored = TypeVar("Stored", bound=msgspec.Struct)
+
+
+class Owner(msgspec.Struct, kw_only=True):
+    """The task that owns the folder. `identity`: tells it from other tasks with the same id."""
+
+    version: int = 1
+    task: str
+    identity: str = ""
 
 
 class PartFile(msgspec.Struct, frozen=True, kw_only=True):

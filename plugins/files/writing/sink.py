@@ -53,15 +53,20 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
+from collect_node.plugin.context import Roots
+from collect_node.plugin.data import ExportPiece, OutputFiles
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
 from plugins.files.stores.address import check_address, hosts_of, is_url, store_of
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.store import NewFile, disk_errors
 from plugins.files.writing.commits import (
+    MANIFEST,
+    OWNER,
     Chain,
     Commit,
     Marker,
     Opened,
+    Owner,
     PartFile,
     chains_of,
     encode_manifest,
@@ -75,9 +80,16 @@ from plugins.files.writing.commits import (
     safe,
     with_marker,
 )
+from plugins.files.writing.export import read_piece
 from plugins.files.writing.partitions import Partitions, check_partition
 from plugins.files.writing.parts import Part, erase_in, has_remains, relieve
-from plugins.files.writing.verify import find_last_run, list_superseded_parts, verify_published, verify_shards
+from plugins.files.writing.verify import (
+    find_last_run,
+    list_superseded_parts,
+    verify_folder,
+    verify_published,
+    verify_shards,
+)
 from plugins.positions import is_same_position
 from plugins.runs import PublishedResult, rank_run, select_result
 
@@ -89,8 +101,6 @@ SUFFIXES = {
 """The sink plugins that write such folders. The first suffix ends the names of the parts. A path that ends with any
 of them makes one file.
 """
-OWNER = ".collect-owner"
-MANIFEST = "_manifest.json"
 BLOCK = 1 << 20
 MOST_OPEN = 64
 """Files that are open at the same time. With more partitions, the oldest is finished and may get a successor."""
@@ -127,14 +137,6 @@ class FileSinkOptions(PluginOptions, kw_only=True):
             yield report_ignored("partition", "if path names a single file", "name a folder in path")
 
 
-class Owner(msgspec.Struct, kw_only=True):
-    """The task that owns the folder. `identity`: tells it from other tasks with the same id."""
-
-    version: int = 1
-    task: str
-    identity: str = ""
-
-
 class FileSink(Sink):
     """Everything a file sink needs except the format. Subclasses set `format` and implement `_encode`."""
 
@@ -157,6 +159,19 @@ class FileSink(Sink):
     @staticmethod
     def list_hosts(options: FileSinkOptions) -> list[str]:
         return hosts_of(options.path, options.s3)
+
+    @classmethod
+    def locate_output(cls, path: str) -> OutputFiles:
+        folder, file = placed(path, cls.format)
+        return OutputFiles(folder, path if file else f"{path}/0{SUFFIXES[cls.format][0]}")
+
+    @classmethod
+    def export(cls, roots: Roots, path: str, at: tuple[int, int], seen: str) -> ExportPiece:
+        folder, file = placed(path, cls.format)
+        joined = (above(folder), file) if file else None
+        return read_piece(roots, path, folder, joined, at, seen, has_header=cls.format == "csv")
+
+    verify = staticmethod(verify_folder)
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)

@@ -5,24 +5,36 @@ runs. The commit records are the source of truth, and are read only where the ma
 """
 
 import contextlib
+import hashlib
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Position
-from plugins.files.stores.store import Store
+from collect_node.plugin import Permanent, Position
+from collect_node.plugin.context import Roots
+from collect_node.plugin.data import FolderReport
+from collect_node.plugin.tree import OutsideRoot
+from plugins.files.stores.store import FolderStore, Store
 from plugins.files.writing.commits import (
     COMMITS,
+    MANIFEST,
+    OWNER,
     Chain,
     Commit,
+    Owner,
     PartFile,
+    encode_manifest,
     end_of,
     markers,
     read_marker,
     safe,
 )
 from plugins.runs import PublishedResult, select_result
+
+_Problem = tuple[str, str, str]
+"""The kind of finding, the file, and what is wrong."""
 
 
 class ListedPart(msgspec.Struct):
@@ -132,3 +144,114 @@ def _listing(store: Store) -> Iterator[None]:
         yield
     finally:
         store.close()
+
+
+def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: bool) -> FolderReport:
+    """Check the files against the manifest, and the manifest against the commit records; see `Sink.verify`."""
+    store, repaired = FolderStore(roots, folder), False
+    manifest, problems = _check_manifest(store, task)
+    if problems and repair:
+        repaired = _repair_manifest(store, task)
+        manifest, left = _check_manifest(store, task)
+        problems = left or problems
+        repaired = repaired and not left
+    parts = manifest.get("parts", [])
+    problems += [problem for part in parts if (problem := _check_part(store, part, deep=deep)) is not None]
+    problems += _find_unlisted(store, {part["file"] for part in parts})
+    runs: dict[str, int] = dict.fromkeys(manifest.get("runs", []), 0) | manifest.get("erased", {})
+    for part in parts:
+        runs[part["run"]] = runs.get(part["run"], 0) + part["records"]
+    size = sum(part["bytes"] for part in parts)
+    return FolderReport(
+        folder=folder, runs=runs, parts=len(parts), bytes=size, problems=problems, repaired=repaired
+    )
+
+
+def _check_manifest(store: Store, task: str) -> tuple[dict[str, Any], list[_Problem]]:
+    """Return the manifest, empty if it cannot be read, and its differences from the commit records."""
+    try:
+        content = store.read(MANIFEST)
+        if content is None:
+            return {}, [("manifest", MANIFEST, "is missing")]
+        manifest = msgspec.json.decode(content, type=dict[str, Any])
+    except OutsideRoot:  # nobody can tell what is there
+        raise
+    except (OSError, msgspec.DecodeError) as error:
+        return {}, [("manifest", MANIFEST, f"cannot be read: {error}")]
+    if manifest.get("task") != task:
+        return {}, [("manifest", MANIFEST, f"belongs to task {manifest.get('task')}")]
+    try:
+        wanted = _rebuild_manifest(store, task)
+    except Permanent as error:
+        return manifest, [("manifest", "_commits", str(error))]
+    if content != wanted:
+        return manifest, [("manifest", MANIFEST, "is not what the commit records say")]
+    return manifest, []
+
+
+def _rebuild_manifest(store: Store, task: str) -> bytes:
+    """Compute the manifest, which is a pure function of the commit records and markers. Raises Permanent."""
+    done = markers(store)
+    result = select_result(done)
+    listed = {mark.run: mark.shards for mark in done if mark.run in result.runs}
+    chains = []
+    for run in result.runs:
+        for shard in listed[run]:
+            chain = Chain.of(store, run, shard).read()
+            if not chain or not chain[-1].sealed or chain[0].task != task:
+                raise Permanent(
+                    f"commit records of run {run}, shard {shard} are missing", code="sink-damaged"
+                )
+            chains.append(chain)
+    return encode_manifest(task, result, chains)
+
+
+def _repair_manifest(store: Store, task: str) -> bool:
+    """Write the manifest from the commit records, unless there are none."""
+    try:
+        owner = msgspec.json.decode(store.read(OWNER) or b"", type=Owner)
+        if owner.task != task or not markers(store):
+            return False
+        before, content = b"", _rebuild_manifest(store, task)
+        while before != content:  # a run may be published meanwhile
+            store.replace(MANIFEST, content)
+            before, content = content, _rebuild_manifest(store, task)
+    except (Permanent, OSError, msgspec.DecodeError):
+        return False
+    return True
+
+
+def _check_part(store: Store, part: dict[str, Any], *, deep: bool) -> _Problem | None:
+    name = part["file"]
+    try:
+        size = store.size(name)
+        if size is None:
+            return ("part", name, f"is missing, with {part['records']} records")
+        if size != part["bytes"]:
+            return ("part", name, f"has {size} bytes; the manifest says {part['bytes']}")
+        if deep and _hash_file(store, name) != part["sha256"]:
+            return ("part", name, "its content is not what was written: the sha256 differs")
+    except OSError as error:
+        return ("part", name, f"cannot be read: {error.strerror}")
+    return None
+
+
+def _hash_file(store: Store, name: str) -> str:
+    digest = hashlib.sha256()
+    with store.open(name) as file:
+        while block := file.read(1 << 20):
+            digest.update(block)
+    return digest.hexdigest()
+
+
+def _find_unlisted(store: Store, named: set[str]) -> list[_Problem]:
+    unlisted = sorted(set(_list_visible(store, "")) - named) if named else []
+    return [("part", name, "is in the folder and not in the manifest") for name in unlisted]
+
+
+def _list_visible(store: Store, folder: str) -> Iterator[str]:
+    """Yield the files in a folder and in its partitions that a reader would treat as results."""
+    yield from (f"{folder}{name}" for name in store.files(folder) if name[0] not in "._")
+    for inner in store.folders(folder):
+        if inner[0] not in "._":
+            yield from _list_visible(store, f"{folder}{inner}/")

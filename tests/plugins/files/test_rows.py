@@ -40,5 +40,5 @@ async def test_structs_give_the_bytes_of_dicts(
     monkeypatch.setattr(JsonlSink, "_encode", noting)
     first = await written("first")
     assert (dict not in seen) == structs
-    monkeypatch.setattr(JsonlSink, "structs", False)
+    monkeypatch.setattr(JsonlSink, "accepts_structs", False)
     assert await written("second") == first

@@ -9,16 +9,21 @@ from typing import Any
 
 import pytest
 
+from collect_node.plugin.data import ExportPiece
 from node.execution.roots import FolderRoots
 from node.problems import Refused
-from node.services.tasks.export import PIECE, Exporter, ExportPiece, ReadExportPiece, stream_export
+from node.services.tasks.export import Exporter, ReadExportPiece, stream_export
+from plugins.files.writing.export import PIECE_BYTES
+from plugins.registry import Registry
+
+REGISTRY = Registry.installed()
 
 
 def publish(folder: Path, *runs: str) -> None:
     """Two parts a run, the first of them larger than a piece."""
     parts = []
     for run in runs:
-        for number, size in enumerate((PIECE + 10, 10)):
+        for number, size in enumerate((PIECE_BYTES + 10, 10)):
             name = f"{run}~{number}.jsonl"
             (folder / name).write_text(run[0] * size)
             parts.append({"file": name})
@@ -30,7 +35,7 @@ def nothing(_pieces: int) -> None: ...
 
 async def export(root: Path, meanwhile: Callable[[int], None] = nothing, *, plugin: str = "jsonl") -> bytes:
     """`meanwhile(n)` is called after the n-th piece."""
-    exporter = Exporter(FolderRoots({"default": root}))
+    exporter = Exporter(REGISTRY, FolderRoots({"default": root}))
     task = SimpleNamespace(spec={"sink": [{"plugin": plugin, "path": "out"}]})
     placement: Any = SimpleNamespace(task=task, nodes=[SimpleNamespace(id="a", eligible=True)])
 
@@ -39,7 +44,7 @@ async def export(root: Path, meanwhile: Callable[[int], None] = nothing, *, plug
 
     found = b""
     pieces = 0
-    async for piece in stream_export(placement, ask):
+    async for piece in stream_export(REGISTRY, placement, ask):
         found += piece
         meanwhile(pieces := pieces + 1)
     return found
@@ -61,7 +66,7 @@ async def test_an_export_fails_when_another_result_is_published(out: Path, momen
 
 async def test_parts_that_a_later_run_adds_are_exported_too(out: Path) -> None:
     found = await export(out.parent, lambda pieces: publish(out, "a", "b") if pieces == 1 else None)
-    assert found == b"a" * (PIECE + 20) + b"b" * (PIECE + 20)
+    assert found == b"a" * (PIECE_BYTES + 20) + b"b" * (PIECE_BYTES + 20)
 
 
 async def test_a_missing_file_is_refused_before_anything_is_sent(out: Path) -> None:
@@ -88,8 +93,8 @@ async def test_the_work_grows_linearly_with_the_parts(
         hashed.append(len(data))
         return blake2b(data, digest_size=digest_size)
 
-    monkeypatch.setattr("node.services.tasks.export.json.loads", loads)
-    monkeypatch.setattr("node.services.tasks.export.hashlib.blake2b", digest)
+    monkeypatch.setattr("plugins.files.writing.export.json.loads", loads)
+    monkeypatch.setattr("plugins.files.writing.export.hashlib.blake2b", digest)
     work = []
     for count in (20, 200):
         folder = tmp_path / f"{count}" / "out"
@@ -107,7 +112,7 @@ async def test_the_work_grows_linearly_with_the_parts(
 
 async def test_a_manifest_that_was_replaced_is_read_again(out: Path) -> None:
     """The new one has the same length."""
-    exporter = Exporter(FolderRoots({"default": out.parent}))
+    exporter = Exporter(REGISTRY, FolderRoots({"default": out.parent}))
     question = ReadExportPiece("out", "jsonl")
     assert (await exporter.read_piece(question)).data[:1] == b"a"
     publish(out, "b")

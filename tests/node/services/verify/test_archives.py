@@ -16,6 +16,7 @@ from node.runtime.calls import NoAnswer
 from node.runtime.handoff import decoded, encoded
 from node.services.verify.archives import ArchiveCheck, CheckArchive, ListBatches, ReadArchivedRow, RepairRow
 from node.services.verify.verifier import Verifier
+from plugins.registry import Registry
 from state.commands import Pause
 from state.snapshot import Kept
 from state.storage.archive import Rotten, Row, packed, unpacked
@@ -182,7 +183,7 @@ async def test_a_file_that_this_node_cannot_read_does_not_end_the_verification(
         raise OSError("disk")
 
     monkeypatch.setattr("node.services.verify.archives.audit", fails)
-    verifier = Verifier(repair.core, repair.node.driver, FolderRoots({}))
+    verifier = Verifier(repair.core, repair.node.driver, Registry(), FolderRoots({}))
     repair.node.driver.rpc.serve(verifier.calls)
     with pytest.raises(NoAnswer, match="disk"):
         await verifier.ask(A, CheckArchive((-1, "")))

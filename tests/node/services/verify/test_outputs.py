@@ -9,9 +9,11 @@ import msgspec
 import pytest
 
 from collect_node.plugin.testing import FolderRoots
-from node.services.verify.outputs import Answers, CheckFolder, ListOutputs, check
-from plugins.files.stores.store import FolderStore
-from plugins.files.writing.sink import MANIFEST
+from node.execution import roots
+from node.services.verify.outputs import Answers, CheckFolder, FolderCheck, ListOutputs
+from plugins.files.formats.jsonl import JsonlSink
+from plugins.files.writing.commits import MANIFEST
+from plugins.registry import Registry
 from sharding.ids import parse
 from tests.node.core.harness import Desk, facts_of, spec
 from tests.node.host import archive, host_of
@@ -26,12 +28,8 @@ async def published(base: Path) -> Path:
     return base / "out"
 
 
-def store_of(folder: Path) -> FolderStore:
-    return FolderStore(FolderRoots(folder), "")
-
-
 def looked(folder: Path, **how: bool) -> dict[str, Any]:
-    found = dict(check(store_of(folder), CheckFolder("out", "t", **{"deep": True, "repair": False, **how})))
+    found = dict(JsonlSink.verify(FolderRoots(folder), "", "t", **{"deep": True, "repair": False, **how}))
     return {name: found[name] for name in SOUND}
 
 
@@ -73,7 +71,7 @@ async def test_a_manifest_is_not_rebuilt_from_some_of_the_commit_records(tmp_pat
 async def test_the_folder_of_another_task_is_left_alone(tmp_path: Path) -> None:
     folder = await published(tmp_path)
     whole = (folder / MANIFEST).read_bytes()
-    found = check(store_of(folder), CheckFolder("out", "other", deep=True, repair=True))
+    found = JsonlSink.verify(FolderRoots(folder), "", "other", deep=True, repair=True)
     assert found["problems"] == [("manifest", MANIFEST, "belongs to task t")]
     assert (folder / MANIFEST).read_bytes() == whole
 
@@ -109,5 +107,20 @@ async def test_archived_tasks_are_checked_as_well(tmp_path: Path) -> None:
     async with host_of(desk, tmp_path) as host:
         archive(host.driver.compactor, at.slot, at.batch)
         assert at.batch not in desk.core.replicator.ledger(at.slot).batches
-        page = await Answers(desk.core, host.driver).list_outputs(ListOutputs(list(range(8)), (-1, "", -1)))
+        registry, call = Registry.installed(), ListOutputs(list(range(8)), (-1, "", -1))
+        page = await Answers(desk.core, host.driver, registry).list_outputs(call)
+    assert "plugins" not in page["tasks"][0]
     assert [(found["id"], found["written"]) for found in page["tasks"]] == [(task, {"0-submit": 7})]
+
+
+async def test_a_sink_checks_its_folder_itself() -> None:
+    class OwnSink(JsonlSink):
+        @staticmethod
+        def verify(roots: Any, folder: str, task: str, *, deep: bool, repair: bool) -> Any:
+            return {"folder": folder, "parts": 7}
+
+    registry = Registry()
+    registry.add("sink", "own", OwnSink)
+    call = CheckFolder("out", "t", deep=False, repair=False, plugin="own")
+    assert (await FolderCheck(registry, roots.FolderRoots({}))._check_folder(call))["parts"] == 7
+    assert b"plugin" not in msgspec.json.encode(CheckFolder("out", "t", deep=False, repair=False))

@@ -14,6 +14,7 @@ from node.cli.app import run
 from node.execution.roots import FolderRoots
 from node.problems import refuse
 from node.services.verify.verifier import Verifier
+from plugins.registry import Registry
 from tests.node.core.harness import member
 from tests.node.running import RunningNode, over
 from tests.node.runtime.alone import LoneNode
@@ -33,7 +34,7 @@ async def verified(folder: Path, *refused: str) -> tuple[list[Finding], VerifySu
     node = LoneNode(folder, wire=wire)
     node.start()
     node.core.members({one: member(one) for one in (A, B)}, 1.0, 1)
-    verifier = Verifier(node.core, node.driver, FolderRoots({}))
+    verifier = Verifier(node.core, node.driver, Registry(), FolderRoots({}))
     node.driver.rpc.serve(verifier.calls)
     wire.join(B, {**verifier.calls, **{name: verifier.calls[name]._replace(answer=busy) for name in refused}})
     lines = [line async for line in verifier.run(repair=False, deep=False)]

@@ -1,0 +1,123 @@
+"""Reads the published parts of a folder as one file, a piece at a time; see `collect_node.plugin.Sink.export`."""
+
+import hashlib
+import json
+import os
+from typing import NamedTuple
+
+from collect_node.plugin import Permanent
+from collect_node.plugin.context import Roots
+from collect_node.plugin.data import ExportPiece
+from plugins.files.stores.store import FolderStore, Store
+from plugins.files.writing.commits import MANIFEST
+
+PIECE_BYTES = 1 << 20
+MAX_CACHED_MANIFESTS = 8
+"""More cost memory; with fewer, they are read again for each piece."""
+_REPLACED = "another run replaced the result meanwhile; export it again"
+
+
+class _PartList(NamedTuple):
+    """The files that a manifest lists. `hashes[n]`: the hash of the first n names."""
+
+    files: list[str]
+    hashes: list[str]
+
+
+class _CannotExport(Permanent):
+    """An error whose code and text are meant for the user of an export."""
+
+
+_cache: dict[str, tuple[tuple[int, ...], _PartList]] = {}
+"""Folder -> the version of its manifest, and its parts. The most recently used folder comes last."""
+
+
+def read_piece(
+    roots: Roots,
+    path: str,
+    folder: str,
+    joined: tuple[str, str] | None,
+    at: tuple[int, int],
+    seen: str,
+    *,
+    has_header: bool,
+) -> ExportPiece:
+    """Read from `at`, which is the index of a part and an offset in it. Raises Permanent.
+
+    `joined`: the folder and name of the sink's single file, if it has one. `has_header`: each part has a CSV header.
+    """
+    try:
+        store: Store = FolderStore(roots, folder)
+        files, hashes = _load_parts(store, folder)
+        if joined:
+            store, files, hashes = FolderStore(roots, joined[0]), [joined[1]], ["", hashes[-1]]
+        index, offset = at
+        if seen and seen != hashes[min(index + (offset > 0), len(files))]:
+            raise _CannotExport(_REPLACED, code="replaced")
+        if index >= len(files):
+            return ExportPiece(b"", None)
+        if at == (0, 0) and (lost := next((name for name in files if not store.has(name)), None)):
+            raise _CannotExport(
+                f"{path}/{lost} is missing; `collect verify` says what to do about it", code="missing"
+            )
+        if has_header and not offset:
+            offset = _skip_header(store, files, index)
+        with store.open(files[index]) as file:
+            file.seek(offset)
+            data = file.read(PIECE_BYTES)
+    except _CannotExport:
+        raise
+    except FileNotFoundError:
+        raise Permanent(_REPLACED, code="replaced") from None
+    except (OSError, Permanent) as error:
+        detail = error.strerror if isinstance(error, OSError) else error
+        raise Permanent(f"{path}: cannot be read ({detail})", code="unreadable") from None
+    following = (index, offset + len(data)) if len(data) == PIECE_BYTES else (index + 1, 0)
+    return ExportPiece(data, following if following[0] < len(files) else None, hashes[index + 1])
+
+
+def _load_parts(store: Store, folder: str) -> _PartList:
+    """Read the manifest, unless the cached one is still current. A manifest is replaced, never changed."""
+    try:
+        with store.open(MANIFEST) as file:
+            status = os.fstat(file.fileno())
+            version = status.st_ino, status.st_ctime_ns, status.st_mtime_ns, status.st_size
+            cached = _cache.pop(folder, None)
+            parts = cached[1] if cached is not None and cached[0] == version else _parse_manifest(file.read())
+    except (FileNotFoundError, NotADirectoryError):
+        raise _CannotExport(
+            "nothing is published yet; wait for the run to succeed", code="not-published"
+        ) from None
+    _cache[folder] = version, parts
+    if len(_cache) > MAX_CACHED_MANIFESTS:
+        del _cache[next(iter(_cache))]
+    return parts
+
+
+def _parse_manifest(manifest: bytes) -> _PartList:
+    files = [part["file"] for part in json.loads(manifest)["parts"] if part["file"]]
+    hashes = [""]
+    for name in files:
+        hashes.append(hashlib.blake2b(f"{hashes[-1]}\n{name}".encode(), digest_size=12).hexdigest())
+    return _PartList(files, hashes)
+
+
+def _skip_header(store: Store, files: list[str], index: int) -> int:
+    """Return the offset at which to read a CSV part, so that the export has one header. All headers must be equal."""
+    if index:
+        return len(_read_header(store, files[index]))
+    if len({_read_header(store, name) for name in files}) > 1:
+        raise _CannotExport(
+            "the parts have different columns and cannot be joined; list all in the sink's option columns",
+            code="columns-differ",
+        )
+    return 0
+
+
+def _read_header(store: Store, name: str) -> bytes:
+    """Read the first record of a CSV file. Column names may contain line breaks."""
+    with store.open(name) as file:
+        header = file.readline()
+        while header.count(b'"') % 2 and (line := file.readline()):
+            header += line
+    return header
