@@ -1,15 +1,12 @@
 """The contract suite. Run it in the tests of your own plugin.
 
-    await check_collector(MySource, options, roots=FolderRoots(tmp_path), expected=records)
+    await check_source(MySource, options, roots=FolderRoots(tmp_path), expected=records)
     await check_failure(MySource, options_that_cannot_work)
     await check_sink(MySink, target)
     await check_transform(MyTransform, options, records)
 
 They raise AssertionError with the rule that the plugin breaks. They use the plugin as a node does: a fresh instance
 for each plan, shard and publish, options as an instance of `Options`, positions and plans encoded as JSON.
-
-A plugin that reads or writes files needs `roots`. One that uses `context.http` needs `http`, a function that returns an
-open aiohttp.ClientSession.
 """
 
 import collections

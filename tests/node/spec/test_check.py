@@ -428,8 +428,8 @@ def test_only_the_first_hundred_errors_are_listed() -> None:
     many = {f"k{number}": 1 for number in range(20_000)}
     looked: list[str] = []
     with pytest.MonkeyPatch.context() as patch:
-        for module in ("node.spec.problems", "collect_node.plugin.options"):
-            patch.setattr(f"{module}.nearest", lambda word, _words: looked.append(word))
+        for function in ("node.spec.problems.nearest", "plugins.option_decoding.find_nearest_name"):
+            patch.setattr(function, lambda word, _words: looked.append(word))
         assert len(errors(many)) == 100
         many = {
             f"k{number}": 1 for number in range(2000)
