@@ -91,7 +91,7 @@ def _operation(route: Route, known: dict[str, Any]) -> dict[str, Any]:
         "operationId": route.name,
         "summary": route.about,
         "tags": [route.tag],
-        "parameters": _parameters(route, known),
+        "parameters": [_parameter(parameter, known) for parameter in route.parameters],
         "responses": _answers(route, known),
         "security": [] if route.open else [{"token": [route.role]}],
         "x-scope": "shared" if route.open else route.scope,
@@ -102,17 +102,6 @@ def _operation(route: Route, known: dict[str, Any]) -> dict[str, Any]:
         content = {media: {"schema": known[repr(route.body)]} for media in route.media}
         operation["requestBody"] = {"required": route.body_required, "content": content}
     return operation
-
-
-def _parameters(route: Route, known: dict[str, Any]) -> list[dict[str, Any]]:
-    described_at_route = {parameter.name for parameter in route.parameters if parameter.where == "path"}
-    variables = [match[1] for match in PATH_VARIABLE.finditer(route.path) if match[2] is None]
-    described = [
-        {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
-        for name in variables
-        if name not in described_at_route
-    ]
-    return described + [_parameter(parameter, known) for parameter in route.parameters]
 
 
 def _parameter(parameter: Param, known: dict[str, Any]) -> dict[str, Any]:
@@ -127,13 +116,13 @@ def _parameter(parameter: Param, known: dict[str, Any]) -> dict[str, Any]:
 
 def _answers(route: Route, known: dict[str, Any]) -> dict[str, Any]:
     answers: dict[str, Any] = {
-        str(status): {"description": _meaning(status)}
+        str(status): {"description": HTTPStatus(status).phrase}
         | ({} if shape is None else {"content": _content(route, shape, known)})
         for status, shape in route.answers.items()
     }
     for status in sorted(problems_of(route)):
         answers[str(status)] = {
-            "description": _meaning(status),
+            "description": HTTPStatus(status).phrase,
             "content": {PROBLEM: {"schema": known[repr(Problem)]}},
         }
     return answers
@@ -157,7 +146,3 @@ def _content(route: Route, shape: Any, known: dict[str, Any]) -> dict[str, Any]:
         media: {"schema": {"type": "string"} if media == NDJSON else known[repr(shape)]}
         for media in route.answer_media
     }
-
-
-def _meaning(status: int) -> str:
-    return HTTPStatus(status).phrase

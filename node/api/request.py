@@ -1,7 +1,4 @@
-"""Reads the body, parameters and headers of a request. Each error names the part that is wrong.
-
-Also defines the request bodies other than tasks.
-"""
+"""Reads the body of a request, and declares the parameters that many routes share, such as `TenantFilter`."""
 
 import asyncio
 import uuid

@@ -89,7 +89,7 @@ class Tasks(Service):
 
     async def metrics(self) -> Iterable[Metric]:
         """Report the tasks that this node schedules, so the sum over all nodes is the total for the mesh."""
-        return metrics_of(await self.host.counts.read_for_users(), self.host.core.steward.results.counters)
+        return metrics_of(await self.host.counts.read_for_users(), self.host.run_counters)
 
 
 def metrics_of(tasks: Counter[tuple[str, str]], counters: RunCounters) -> Iterator[Metric]:
