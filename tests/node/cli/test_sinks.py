@@ -84,7 +84,7 @@ def test_apply_changes_adds_and_names_what_is_left(mesh: RunningNode, capsys: Ca
     assert done(capsys, "apply", file("grown", "lake", **LATER))[0] == "grown.lake: submitted\n"
     out, err = done(capsys, "apply", file("grown", "shop", "lake", priority=7, **LATER))
     assert out == "grown.shop: submitted\ngrown.lake: priority: 5 -> 7\n"
-    assert "warning" not in err
+    assert [line for line in err.splitlines() if "is at least once" not in line] == []
     out, err = done(capsys, "apply", file("grown", "shop", priority=7, **LATER))
     assert out == "grown.shop: unchanged\n"
     assert "grown.lake is not in grown.json" in err
