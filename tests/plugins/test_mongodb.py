@@ -259,7 +259,7 @@ async def test_types_that_json_does_not_have(collection: Collection) -> None:
         "at": "2024-01-31T11:00:00.123+01:00",
         "items": [{"price": "1.50"}, {"price": None}],
     }
-    types = {"_id": "id", "at": "date", "items.price": "decimal"}
+    types = {"_id": "objectid", "at": "date", "items.price": "decimal"}
     await collection.put(R1, [row], mode="upsert", key=("_id",), types=types)
     assert list(collection.rows.find()) == [
         {"_id": ID, "at": DAY, "items": [{"price": Decimal128("1.50")}, {"price": None}]}

@@ -18,8 +18,8 @@ from plugins.files.formats.jsonl import JsonlSink, JsonlSource
 from plugins.files.stores import ranged
 from plugins.files.stores.bucket import S3
 from plugins.option_decoding import OptionErrors, decode_options
-from tests.contracts import test_collectors as contract
-from tests.contracts.test_collectors import as_csv, requests
+from tests.contracts import test_sources as contract
+from tests.contracts.test_sources import as_csv, requests
 from tests.plugins.buckets import Files, bucket
 from tests.plugins.files.test_file_results import collect as write
 from tests.plugins.http_server import Api, serving
