@@ -49,8 +49,8 @@ _FAULTS = {
     "larger than field limit": f"a field has more than {WIDEST:,} characters; perhaps a quote is never closed",
     "new-line character": "a carriage return stands within a field without quotes",
 }
-WIDEST = 1000
-"""Columns. The type for a wider row takes too long to make."""
+MAX_STRUCT_COLUMNS = 1000
+"""The struct type for a wider row takes too long to create."""
 
 
 class CsvReader(Reader):
@@ -390,7 +390,7 @@ def records_of(columns: Sequence[str], rows: Iterable[Sequence[Any]], *, structs
 
     `structs`: return structs, which give the same JSON as dicts in two thirds of the time; see `CollectContext`.
     """
-    kind = _struct(tuple(columns)) if structs and len(columns) <= WIDEST else None
+    kind = _struct(tuple(columns)) if structs and len(columns) <= MAX_STRUCT_COLUMNS else None
     if kind is None:
         return [dict(zip(columns, row)) for row in rows]  # noqa: B905 -- a check would cost a fifth more
     return itertools.starmap(kind, rows)

@@ -9,7 +9,6 @@ from plugins.files.stores.bucket import S3, Bucket, BucketFiles, check_network
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.inputs import LocalFiles, Place
 from plugins.files.stores.store import FolderStore, Store
-from plugins.files.writing.commits import COMMITS
 
 _BUCKET = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,254}")
 """The name becomes a part of each request's URL. Ceph writes `tenant:bucket`."""
@@ -47,12 +46,12 @@ def hosts_of(path: str, s3: S3 | None) -> list[str]:
     return [path] if is_url(path) else []
 
 
-async def store_of(context: PluginContext, path: str) -> Store:
-    """Raises CollectError if the node may not connect to it."""
+async def store_of(context: PluginContext, path: str, kept: str) -> Store:
+    """Open the store of a sink. `kept`: see `BucketStore`. Raises CollectError if the node may not connect to it."""
     if not is_url(path):
         return FolderStore(context.roots, path)
     s3 = context.options.s3 or S3()
-    return BucketStore(Bucket(path, s3, await check_network(context, s3)), COMMITS)
+    return BucketStore(Bucket(path, s3, await check_network(context, s3)), kept)
 
 
 async def place_of(context: PluginContext) -> Place:

@@ -60,6 +60,7 @@ from plugins.files.stores.address import check_address, hosts_of, is_url, store_
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.store import NewFile, disk_errors
 from plugins.files.writing.commits import (
+    COMMITS,
     MANIFEST,
     OWNER,
     Chain,
@@ -177,8 +178,8 @@ class FileSink(Sink):
         await super().initialize(context)
         self._where = context.options.path
         folder, self._file = placed(self._where, self.format)
-        self._store = await store_of(context, folder)
-        self._beside = await store_of(context, above(folder)) if self._file else self._store
+        self._store = await store_of(context, folder, COMMITS)
+        self._beside = await store_of(context, above(folder), COMMITS) if self._file else self._store
         self._partitions = Partitions(context.options.partition) if context.options.partition else None
 
     async def open(self, context: SinkContext) -> Checkpoint:
