@@ -214,6 +214,8 @@ class JobPlugins:
         except UNENCODABLE as error:
             raise Permanent(f"faulty plugin: they cannot be reported ({error})", code="plugin") from None
         except Refused as refused:
+            if refused.problem.status == 501:  # the worker of a runner without a ledger
+                return False
             raise Retryable(
                 f"cannot be stored: {refused}", give_up_after=_LEDGER_PATIENCE, code="ledger"
             ) from None

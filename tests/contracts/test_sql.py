@@ -1,4 +1,4 @@
-"""The contract suites on real servers. `test_collectors` and `test_sinks` run them on SQLite."""
+"""The contract suites on real servers. `test_sources` and `test_sinks` run them on SQLite."""
 
 import pytest
 

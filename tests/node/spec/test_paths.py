@@ -9,7 +9,8 @@ import pytest
 from node.spec.check import SpecChecker
 from node.spec.plugins import files
 from node.spec.problems import InvalidSpec
-from tests.node.fake_plugins import Store, facts, registry
+from plugins.files.formats.jsonl import JsonlSink
+from tests.node.fake_plugins import facts, registry
 from tests.node.spec.test_check import check, errors
 
 
@@ -70,7 +71,7 @@ def test_a_sink_path_at_the_length_limit_is_refused(tmp_path: Path) -> None:
 def test_a_task_does_not_read_its_own_result(source: str, sink: str, *, wrong: bool) -> None:
     """Each run had the rows of the one before once more."""
     known = registry()
-    known.add("sink", "jsonl", Store)
+    known.add("sink", "jsonl", JsonlSink)
     spec = {"source": {"plugin": "files", "path": source}, "sink": {"plugin": "jsonl", "path": sink}}
     with (
         pytest.raises(InvalidSpec, match=r"^/sink/path: lies where the source reads")
