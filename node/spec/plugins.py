@@ -14,7 +14,7 @@ from typing import Any
 
 from collect_node.plugin import Source
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, check_hosts
-from collect_node.plugin.tree import is_in_data_dir
+from collect_node.plugin.tree import is_in_data_dir, is_pattern
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.effective import program_of
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
@@ -44,7 +44,6 @@ to compile.
 """
 MAX_WILD = 32
 """Parts with a wildcard. Each costs one level of recursion in the standard library."""
-WILD = "*?["
 _SERVER_URL = re.compile(r"[^/?]*/\s*/[^/]")
 """A URL that names a server, unlike `/v1/items` or `file:///data`. Parsers drop tabs and line ends."""
 SINK_MODES = ("append", "replace", "upsert")
@@ -394,10 +393,6 @@ def too_long(relative: str) -> str | None:
     if sum(is_pattern(part) for part in relative.split("/")) > MAX_WILD:
         return f"has more than {MAX_WILD} parts with a wildcard"
     return None
-
-
-def is_pattern(relative: str) -> bool:
-    return any(mark in relative for mark in WILD)
 
 
 def find_candidates(folder: str, relative: str) -> list[Path] | None:

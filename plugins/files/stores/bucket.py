@@ -98,7 +98,7 @@ def _only(url: str, address: str) -> "ClientConfig":
 
 
 class Bucket:
-    """A connection. `name`: the bucket. `store`: the handle that obstore's functions take."""
+    """A connection. `name`: the bucket. `store`: the client of obstore."""
 
     def __init__(self, path: str, options: S3, address: str) -> None:
         from obstore.store import S3Store
@@ -131,12 +131,11 @@ class Bucket:
 
     def open(self, meta: "ObjectMeta") -> IO[bytes]:
         """The content of an object. If the object is replaced, reading raises Permanent."""
-        import obstore
 
         def read(start: int, end: int) -> bytes:
             with self.errors():
-                found = obstore.get(
-                    self.store, meta["path"], options={"range": (start, end), "if_match": meta["e_tag"]}
+                found = self.store.get(
+                    meta["path"], options={"range": (start, end), "if_match": meta["e_tag"]}
                 )
                 return bytes(found.bytes())
 
@@ -198,8 +197,6 @@ class BucketFiles:
         self._fixed = get_fixed_prefix(self._pattern)
 
     def find(self) -> list[File]:
-        import obstore
-
         if is_pattern(self._pattern):
             found = self._listed()
         else:
@@ -207,16 +204,14 @@ class BucketFiles:
             found = [] if only is None else [only]
         if not found:
             with self._bucket.errors():
-                beside = next(iter(obstore.list(self._bucket.store, self._fixed, chunk_size=1000)), [])
+                beside = next(iter(self._bucket.store.list(self._fixed, chunk_size=1000)), [])
             hint = near(self._pattern, (meta["path"] for meta in beside))
             raise Permanent(f"path {self._path!r}: no such file{hint}", code="source-missing")
         return found
 
     def _listed(self) -> list[File]:
-        import obstore
-
         with self._bucket.errors():
-            pages = obstore.list(self._bucket.store, self._fixed, chunk_size=1000)
+            pages = self._bucket.store.list(self._fixed, chunk_size=1000)
             metas = [meta for page in pages for meta in page]
         exact = [meta for meta in metas if meta["path"] == self._pattern]
         return [
@@ -226,12 +221,10 @@ class BucketFiles:
         ]
 
     def file(self, name: str) -> File | None:
-        import obstore
-
         path = name.removeprefix(f"{SCHEME}{self._bucket.name}/")
         try:
             with self._bucket.errors():
-                return self._file(obstore.head(self._bucket.store, path))
+                return self._file(self._bucket.store.head(path))
         except FileNotFoundError:
             return None
 

@@ -72,13 +72,11 @@ class BucketStore:
             list(pool.map(self.read, [name for name in names if name not in self._read]))
 
     def read(self, name: str) -> bytes | None:
-        import obstore
-
         if (known := self._read.get(name)) is not None:
             return known
         try:
             with self._bucket.errors():
-                data = bytes(obstore.get(self._bucket.store, self._prefix + name).bytes())
+                data = bytes(self._bucket.store.get(self._prefix + name).bytes())
         except FileNotFoundError:
             return None
         if self._kept and name.startswith(self._kept):
@@ -117,19 +115,15 @@ class BucketStore:
         return NewObject(self, name)
 
     def upload(self, name: str, file: IO[bytes]) -> None:
-        import obstore
-
         size = file.seek(0, 2)
         file.seek(0)
         with self._bucket.errors():
-            obstore.put(self._bucket.store, self._prefix + name, file, chunk_size=CHUNK, max_concurrency=2)
+            self._bucket.store.put(self._prefix + name, file, chunk_size=CHUNK, max_concurrency=2)
         self._note(name, size)
 
     def open(self, name: str) -> IO[bytes]:
-        import obstore
-
         with self._bucket.errors():
-            return self._bucket.open(obstore.head(self._bucket.store, self._prefix + name))
+            return self._bucket.open(self._bucket.store.head(self._prefix + name))
 
     def size(self, name: str) -> int | None:
         return self._size(name) if self._listing is None else self._listing.sizes.get(name)
@@ -151,11 +145,9 @@ class BucketStore:
             self._put(f"{folder}/{MARK}", b"")
 
     def move(self, name: str, to: str) -> bool:
-        import obstore
-
         try:
             with self._bucket.errors():
-                obstore.copy(self._bucket.store, self._prefix + name, self._prefix + to)
+                self._bucket.store.copy(self._prefix + name, self._prefix + to)
         except FileNotFoundError:
             return False
         self._note(to, self.size(name) or 0)
@@ -163,12 +155,10 @@ class BucketStore:
         return True
 
     def remove(self, names: Iterable[str]) -> None:
-        import obstore
-
         gone = list(filter(None, names))
         if gone:
             with contextlib.suppress(FileNotFoundError), self._bucket.errors():
-                obstore.delete(self._bucket.store, [self._prefix + name for name in gone])
+                self._bucket.store.delete([self._prefix + name for name in gone])
         for name in gone:
             self._read.pop(name, None)
             if self._listing is not None:
@@ -181,10 +171,8 @@ class BucketStore:
         self._listing = None
 
     def _put(self, name: str, data: bytes, *, new: bool = False) -> None:
-        import obstore
-
         with self._bucket.errors():
-            obstore.put(self._bucket.store, self._prefix + name, data, mode="create" if new else "overwrite")
+            self._bucket.store.put(self._prefix + name, data, mode="create" if new else "overwrite")
         self._note(name, len(data))
 
     def _note(self, name: str, size: int) -> None:
@@ -192,29 +180,23 @@ class BucketStore:
             self._listing.add(name, size)
 
     def _size(self, name: str) -> int | None:
-        import obstore
-
         with contextlib.suppress(FileNotFoundError), self._bucket.errors():
-            return int(obstore.head(self._bucket.store, self._prefix + name)["size"])
+            return int(self._bucket.store.head(self._prefix + name)["size"])
         return None
 
     def _near(self, folder: str) -> tuple[set[str], set[str]]:
         """The names of the files in a folder, and of the folders."""
-        import obstore
-
         above = f"{self._prefix}{folder}".strip("/")
         with self._bucket.errors():
-            found = obstore.list_with_delimiter(self._bucket.store, above or None)
+            found = self._bucket.store.list_with_delimiter(above or None)
         files = {meta["path"].rpartition("/")[2] for meta in found["objects"]}
         return files, {path.rpartition("/")[2] for path in found["common_prefixes"]}
 
     def list_tree(self, folder: str) -> dict[str, int]:
         """List the files in a folder and in its subfolders, with their sizes."""
-        import obstore
-
         above = (self._prefix + folder).rstrip("/")
         with self._bucket.errors():
-            pages = obstore.list(self._bucket.store, above or None, chunk_size=1000)
+            pages = self._bucket.store.list(above or None, chunk_size=1000)
             return {meta["path"].removeprefix(self._prefix): meta["size"] for page in pages for meta in page}
 
 

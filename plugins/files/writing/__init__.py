@@ -5,6 +5,7 @@
     partitions  distributes records over folders by the values of their fields
     commits     keeps the chain of commit records of each shard, and encodes the manifest
     verify      reports which runs and parts a folder still has
+    export      reads the published result back, for `collect export`
 
 `plugins.runs` decides which runs the manifest lists.
 """
