@@ -176,7 +176,7 @@ class Registry:
         )
 
 
-def _loaded(kind: str, entry: _Entry) -> type[Any] | None:
+def _loaded(kind: str, entry: _Entry) -> type[Plugin] | None:
     if entry.loaded is None and entry.error is None:
         try:
             plugin = entry.load()

@@ -9,11 +9,11 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import CollectContext, Permanent, Range, Record, ShardPlan, Since
+from collect_node.plugin import CollectContext, Permanent, Range, Record, ShardPlan, Since, Source
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey
 from node.execution.dead_letters import DeadLetters
-from node.execution.pipeline import ShardTransforms
+from node.execution.pipeline import ShardTransforms, finish
 from node.execution.plugins import JobPlugins
 from node.execution.secrets import clean, scrub_record
 from node.spec.effective import lower_bound
@@ -97,14 +97,16 @@ async def short_sample(job: JobPlugins) -> Sample:
 
 
 async def _read(
-    found: Sample, collector: Any, job: JobPlugins, plans: Sequence[ShardPlan], most: int
+    found: Sample, collector: Source, job: JobPlugins, plans: Sequence[ShardPlan], most: int
 ) -> None:
     """Add batches to `found` until it has enough records."""
     transforms, left_out = ShardTransforms(job), Counter[str]()
     await transforms.open()
     for plan in plans:
         context = CollectContext(request=job.request(), shard=plan, batch_records=max(most, 20))
-        async with contextlib.aclosing(collector.collect(context)) as batches:
+        async with contextlib.AsyncExitStack() as stack:
+            batches = collector.collect(context)
+            stack.push_async_callback(finish, batches)
             async for batch in batches:
                 letters = DeadLetters("", allowed=sys.maxsize, keep=True, secrets=job.secret_values)
                 passed = transforms.apply(batch, letters)

@@ -9,7 +9,7 @@ import asyncio
 import re
 from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, TypeVar, Union, cast, get_args, get_origin
 
 import msgspec
 
@@ -278,7 +278,7 @@ class SpecChecker:
         ]
         if problems.has_error_at("/transform"):
             return []
-        return [step(plugin, table) for plugin, table in found if plugin is not None]
+        return [step(cast("type[Transform]", plugin), table) for plugin, table in found if plugin is not None]
 
 
 def _encode_within_limit(spec: TaskSpec, problems: Problems) -> bytes:

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from collect_node.plugin import ordering
+from collect_node.plugin import Source, ordering
 from collect_node.schema.spec import (
     ErrorPolicy,
     Expectations,
@@ -211,7 +211,7 @@ class Shape:
     `text`: a valid task as JSON. `collector`: the class of its source.
     """
 
-    def __init__(self, text: bytes, collector: type[Any]) -> None:
+    def __init__(self, text: bytes, collector: type[Source]) -> None:
         self._rest = _sections(text)  # compared as text, because Python treats 1, 1.0 and true as equal
         self._plugin = _table(self._rest.pop("source"))["plugin"]
         self._convert = build_converter(collector.Options)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from collect_node.plugin import Source
+from collect_node.plugin import Plugin, Source
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, check_hosts
 from collect_node.plugin.tree import is_in_data_dir, is_pattern
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -78,7 +78,7 @@ class PluginChecker:
 
     def check(
         self, role: str, table: Any, pointer: str, problems: Problems, *, placed: bool, usage: PluginUsage
-    ) -> type[Any] | None:
+    ) -> type[Plugin] | None:
         """Check one table, and give its options the spelling that the mesh stores. `role`: source, sink or transform.
 
         Returns the plugin's class, or None if it is unknown.
@@ -114,10 +114,10 @@ class PluginChecker:
 
     def check_source(
         self, table: Any, usage: PluginUsage, problems: Problems, *, placed: bool
-    ) -> type[Any] | None:
+    ) -> type[Source] | None:
         """Like `check`, and also check that the source supports this mode."""
         plugin = self.check("source", table, "/source", problems, placed=placed, usage=usage)
-        if plugin is None:
+        if plugin is None or not issubclass(plugin, Source):
             return None
         modes = plugin.modes
         if usage.mode not in modes and not problems.has_error_at("/mode"):
@@ -146,7 +146,7 @@ class PluginChecker:
                 remedy='use mode = "upsert" if the sink supports it, or leave out key',
             )
 
-    def _find(self, role: str, table: PluginTable, pointer: str, problems: Problems) -> type[Any] | None:
+    def _find(self, role: str, table: PluginTable, pointer: str, problems: Problems) -> type[Plugin] | None:
         name = table.get("plugin")
         if not isinstance(name, str):
             problem = "'plugin' is missing" if name is None else f"expected a string, got {kind(name)}"
@@ -172,7 +172,7 @@ class PluginChecker:
                 )
 
     def _check_secrets(
-        self, plugin: Any, given: PluginTable, options: Any, pointer: str, problems: Problems
+        self, plugin: type[Plugin], given: PluginTable, options: Any, pointer: str, problems: Problems
     ) -> None:
         if not any(isinstance(value, dict | list) for value in given.values()):
             return  # secrets are tables, so there are none
@@ -217,7 +217,7 @@ class PluginChecker:
             )
 
     def _check_paths(
-        self, role: str, plugin: Any, options: Any, pointer: str, problems: Problems, *, placed: bool
+        self, role: str, plugin: type[Plugin], options: Any, pointer: str, problems: Problems, *, placed: bool
     ) -> None:
         for path in plugin.list_paths(options):
             place = f"{pointer}/path" if getattr(options, "path", None) == path else pointer
@@ -251,7 +251,7 @@ class PluginChecker:
                     value=path,
                     remedy=f"check the path; the root is {self._about_root(root)} of the node that you submit to",
                 )
-            elif role == "source":
+            elif issubclass(plugin, Source):
                 self._check_content(plugin, options, (folder, relative), pointer, problems)
             elif role == "sink" and (obstacle := what_blocks(folder, relative)) is not None:
                 problems.add(
@@ -278,7 +278,7 @@ class PluginChecker:
         )
 
     def _check_content(
-        self, plugin: Any, options: Any, where: tuple[str, str], pointer: str, problems: Problems
+        self, plugin: type[Source], options: Any, where: tuple[str, str], pointer: str, problems: Problems
     ) -> None:
         """Let the plugin check the source files on this node; report the first that it refuses.
 
@@ -302,7 +302,7 @@ class PluginChecker:
                 continue  # the run reports it
 
 
-def _check_addresses(plugin: type[Any], options: Any, pointer: str, problems: Problems) -> None:
+def _check_addresses(plugin: type[Plugin], options: Any, pointer: str, problems: Problems) -> None:
     """Refuse URLs with an invalid host, also for plugins that do not check their own."""
     for address in plugin.list_hosts(options):
         try:
@@ -330,7 +330,7 @@ def _report(problem: OptionProblem, pointer: str, problems: Problems) -> None:
 
 
 def _check_sink_keys(
-    plugin: Any, table: PluginTable, pointer: str, problems: Problems, *, full: bool
+    plugin: type[Plugin], table: PluginTable, pointer: str, problems: Problems, *, full: bool
 ) -> None:
     """Check `key` and `mode` of a sink.
 
