@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal, TypeVar, Union, cast, get_args, get_
 
 import msgspec
 
-from collect_node.plugin import PluginOptions, Source
+from collect_node.plugin import PluginOptions, Source, Transform
 from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.options import PluginUsage
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
