@@ -121,7 +121,7 @@ class Batch:
         by which node.
         """
         self.heard: set[str] = set()
-        """Names of the wishes that are known. Each is derived from the key of its request, so a repeated
+        """Names of the known commands. Each is derived from the key of its request, so a repeated
         request is recognised.
         """
         self.tasks: dict[int, TaskFacts] = {}

@@ -25,7 +25,7 @@ def by_schedule(run: str) -> bool:
 
 
 def revision_of(run: str) -> int | None:
-    """The revision of the wish that has started the run with this id. None if the id names no wish."""
+    """The revision of the command that started the run with this id. None if the id names no command."""
     found = None if by_schedule(run) else re.search(r"Z-([0-9]{6,19})-", run)
     return int(found[1]) if found else None
 

@@ -138,8 +138,8 @@ class Replay:
 
     def _last_life(self, slot: int, facts: dict[str, Kept]) -> Iterable[Kept]:
         """A mesh forgets a deleted task. If its name was used again after that, the facts from before do not count."""
-        wishes = (model.decode(key, fact.value) for key, fact in facts.items() if key[0] == "w")
-        if deleted := [wish.at_ms for wish in wishes if wish.kind == "delete"]:
+        commands = (model.decode(key, fact.value) for key, fact in facts.items() if key[0] == "w")
+        if deleted := [command.at_ms for command in commands if command.kind == "delete"]:
             parts = (model.decode(key, fact.value) for key, fact in facts.items() if key[0] == "b")
             if (created := max((part.created_ms for part in parts), default=0)) > min(deleted):
                 between = (created + max(at for at in deleted if at < created)) // 2  # clocks differ

@@ -104,7 +104,7 @@ def build_command_fact(
     tasks = ledger.batches[batch].tasks
     known = (fact.revision for index in indices if index in tasks for fact in tasks[index].commands)
     fact = encode_command(command, revision=1 + max(known, default=0), at_ms=now_ms, indices=indices, by=by)
-    return (batch, model.key_of("w", batch, wish_name(command.kind, key, indices), writer), fact)
+    return (batch, model.key_of("w", batch, name_command(command.kind, key, indices), writer), fact)
 
 
 def erase_letters(
@@ -122,19 +122,19 @@ def erase_letters(
     ]
 
 
-def wish_name(kind: str, key: str, indices: list[int]) -> str:
+def name_command(kind: str, key: str, indices: list[int]) -> str:
     return hashlib.blake2b(f"{kind}|{key}|{indices}".encode(), digest_size=8).hexdigest()
 
 
 def already_requested(batch: Batch, kind: str, key: str, indices: list[int]) -> bool:
     """Whether this request was already made, through any node."""
-    return wish_name(kind, key, indices) in batch.heard
+    return name_command(kind, key, indices) in batch.heard
 
 
 def run_name(
     kind: str, tenant: str, key: str, *, now_ms: int, revision: int, known: Iterable[str] = ()
 ) -> str:
-    """The id of a run that a user starts: a timestamp, the revision of the wish, and a hash of the request's key.
+    """The id of a run that a user starts: a timestamp, the revision of the command, and a hash of the request's key.
 
     Run ids sort by age, because sinks let a later run replace an earlier one. So the timestamp is never before that
     of a run in `known`, even if a clock is wrong. For equal timestamps the revision decides.

@@ -15,14 +15,8 @@ from aiohttp import web
 from collect_node.schema.tasks import BulkSubmitResult, Problem, RejectedLine
 from node.api.connections import CONNECTIONS
 from node.api.context import Caller
-from node.api.request import (
-    BODY_TIMEOUT,
-    IdempotencyKey,
-)
-from node.api.response import (
-    NDJSON,
-    Reply,
-)
+from node.api.request import BODY_TIMEOUT, IdempotencyKey
+from node.api.response import NDJSON, Reply
 from node.api.route import post
 from node.problems import Refused, count_errors, problem, refuse
 from node.services.tasks.submit import Durability, Force, TaskSubmits

@@ -16,11 +16,7 @@ from msgspec import UNSET, UnsetType
 from collect_node.plugin import Source, ordering
 from collect_node.schema.cluster import MatchCount
 from collect_node.schema.spec import NewTask, PluginTable, TaskSpec
-from collect_node.schema.tasks import (
-    TERMINAL,
-    Task,
-    is_selected,
-)
+from collect_node.schema.tasks import TERMINAL, Task, is_selected
 from node.api.context import Caller, record_change
 from node.api.request import (
     IdempotencyKey,
@@ -34,30 +30,17 @@ from node.api.request import (
     read_body,
     read_table,
 )
-from node.api.response import (
-    ENCODER,
-    JSON,
-    TOML,
-    Reply,
-)
+from node.api.response import ENCODER, JSON, TOML, Reply
 from node.api.route import delete, patch, post, put
 from node.api.signature import From, Param
-from node.calls import (
-    Call,
-    handles,
-)
+from node.calls import Call, handles
 from node.clock import wall_ms
 from node.core import user_facts
 from node.core.scheduling.run_start import cursor_of
 from node.core.task_view import TaskReader
 from node.problems import Refused, bad_parameter, refuse
 from node.services.tasks.listing import QueryFilter, TaskFilter, TaskLists
-from node.services.tasks.replicas import (
-    PathTask,
-    ReadTask,
-    Replicas,
-    TaskRef,
-)
+from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.store import TaskStore, name_run
 from node.services.tasks.submit import TaskSubmits, refused_if_invalid
 from node.spec import credentials

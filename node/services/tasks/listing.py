@@ -12,36 +12,14 @@ from aiohttp import web
 from msgspec import Meta
 from pyroaring import BitMap
 
-from collect_node.schema.tasks import (
-    TASK_STATES,
-    TERMINAL,
-    FailureGroup,
-    FailureSummary,
-    Task,
-    TaskPage,
-)
+from collect_node.schema.tasks import TASK_STATES, TERMINAL, FailureGroup, FailureSummary, Task, TaskPage
 from gossip.identity import NodeId
 from node.api.context import Caller
-from node.api.request import (
-    PageSize,
-    TenantFilter,
-)
-from node.api.response import (
-    JSON,
-    NDJSON,
-    json_answer,
-    list_answer,
-    wants_lines,
-)
+from node.api.request import PageSize, TenantFilter
+from node.api.response import JSON, NDJSON, json_answer, list_answer, wants_lines
 from node.api.route import get
 from node.api.signature import From, Param
-from node.calls import (
-    ListSortedTasks,
-    R,
-    SortedTasks,
-    TaskSearch,
-    handles,
-)
+from node.calls import ListSortedTasks, R, SortedTasks, TaskSearch, handles
 from node.clock import wall_ms
 from node.core.machine import Core
 from node.core.task_view import FAILING, TaskReader
@@ -50,12 +28,7 @@ from node.problems import Refused, bad_parameter, refuse
 from node.runtime.calls import NoAnswer
 from node.runtime.compaction import Compactor
 from node.service import Host
-from node.services.tasks.replicas import (
-    CALL_TIMEOUT,
-    FindIdsByPrefix,
-    ListTasks,
-    Replicas,
-)
+from node.services.tasks.replicas import CALL_TIMEOUT, FindIdsByPrefix, ListTasks, Replicas
 from sharding.ids import TaskId, parse
 from sharding.slots import shown
 from state.entries import Batch

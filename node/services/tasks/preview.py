@@ -11,15 +11,9 @@ from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import Coverage, SubmitPlan, Task
 from gossip.identity import NodeId
 from node.api.context import Caller, record_change
-from node.api.request import (
-    decode_task,
-    read_body,
-)
+from node.api.request import decode_task, read_body
 from node.api.route import post
-from node.calls import (
-    Call,
-    handles,
-)
+from node.calls import Call, handles
 from node.core.scheduling.eligibility import refusals
 from node.core.scheduling.task import needs_of
 from node.execution.trial import WITHIN, Sample, trial_job
@@ -28,11 +22,7 @@ from node.runtime.calls import NoAnswer
 from node.service import Host
 from node.services.tasks.control import ANEW, identity
 from node.services.tasks.read import ReadCoverage
-from node.services.tasks.replicas import (
-    ReadTask,
-    Replicas,
-    TaskRef,
-)
+from node.services.tasks.replicas import ReadTask, Replicas, TaskRef
 from node.services.tasks.submit import TASK_FILE, Force, TaskSubmits, name_taken, needs_no_run, without_range
 from node.spec.check import Checked
 from node.spec.effective import lower_bound, wanted_ranges

@@ -21,10 +21,7 @@ from collect_node.schema.tasks import (
     TaskExplanation,
 )
 from gossip.identity import NodeId
-from node.api.request import (
-    MAX_LIMIT,
-    PageSize,
-)
+from node.api.request import MAX_LIMIT, PageSize
 from node.api.response import (
     ENCODER,
     JSON,
@@ -37,23 +34,12 @@ from node.api.response import (
 )
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import (
-    Call,
-    R,
-    handles,
-)
+from node.calls import Call, R, handles
 from node.error_summary import causes, describe_dead_letters
 from node.problems import refuse
 from node.service import Host
 from node.services.tasks.listing import PageCursor
-from node.services.tasks.replicas import (
-    READ_TASK,
-    CheckTenant,
-    PathTask,
-    ReadTask,
-    Replicas,
-    TaskRef,
-)
+from node.services.tasks.replicas import READ_TASK, CheckTenant, PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.services.tasks.timeline import timeline

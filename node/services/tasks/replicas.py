@@ -10,20 +10,10 @@ from collections.abc import Callable
 from typing import Annotated, Any, NamedTuple
 
 from collect_node.schema.spec import MAX_SINKS
-from collect_node.schema.tasks import (
-    ProblemItem,
-    Task,
-)
-from node.api.request import (
-    PathId,
-    TenantFilter,
-)
+from collect_node.schema.tasks import ProblemItem, Task
+from node.api.request import PathId, TenantFilter
 from node.api.signature import From
-from node.calls import (
-    Call,
-    R,
-    TaskSearch,
-)
+from node.calls import Call, R, TaskSearch
 from node.core.machine import Core
 from node.problems import Refused, refuse
 from node.runtime.calls import NoAnswer, Routes, Rpc, at_once

@@ -5,9 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from collect_node.schema.spec import Retry
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
-from node.calls import (
-    find_handlers,
-)
+from node.calls import find_handlers
 from node.config.setting import Setting
 from node.core.scheduling.results import RunCounters
 from node.problems import refuse
@@ -20,9 +18,7 @@ from node.services.tasks.home_region import HomeRegions, LatencyProbe, NearestRe
 from node.services.tasks.listing import SlotSearch, TaskLists
 from node.services.tasks.preview import SubmitPlans, Trials
 from node.services.tasks.read import TaskReads
-from node.services.tasks.replicas import (
-    Replicas,
-)
+from node.services.tasks.replicas import Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.services.tasks.submit import TaskCreator, TaskSubmits

@@ -7,9 +7,7 @@ from node.core.user_facts import FactOf
 from node.problems import Refused, problem, refuse
 from node.service import Host
 from sharding.ids import TaskId, parse
-from state.commands import (
-    Command,
-)
+from state.commands import Command
 
 
 class TaskStore:

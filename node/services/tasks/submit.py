@@ -9,30 +9,13 @@ import msgspec
 from aiohttp import web
 
 from collect_node.schema.spec import TaskFile, TaskSpec
-from collect_node.schema.tasks import (
-    TERMINAL,
-    ProblemItem,
-    Task,
-)
+from collect_node.schema.tasks import TERMINAL, ProblemItem, Task
 from node.api.context import Caller
-from node.api.request import (
-    GivenKey,
-    decode_task,
-    read_body,
-)
-from node.api.response import (
-    JSON,
-    TOML,
-    json_answer,
-    task_answer,
-)
+from node.api.request import GivenKey, decode_task, read_body
+from node.api.response import JSON, TOML, json_answer, task_answer
 from node.api.route import post
 from node.api.signature import Param
-from node.calls import (
-    Call,
-    SubmitTaskFile,
-    handles,
-)
+from node.calls import Call, SubmitTaskFile, handles
 from node.clock import wall_ms
 from node.core import user_facts
 from node.core.task_view import TaskReader
@@ -42,10 +25,7 @@ from node.runtime.quotas import over_quota
 from node.service import Host
 from node.services.tasks.group_commit import GroupCommit, StoredTasks, Terms, may_join, member_of
 from node.services.tasks.home_region import HomeRegions
-from node.services.tasks.replicas import (
-    ReadTask,
-    Replicas,
-)
+from node.services.tasks.replicas import ReadTask, Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore, name_run, require_disks
 from node.spec.check import Checked, Precedent, SpecChecker
@@ -53,12 +33,7 @@ from node.spec.effective import decode_spec, remember
 from node.spec.problems import InvalidSpec, differences, shown
 from sharding.ids import TaskId, batch_name
 from sharding.slots import task_digest
-from state.commands import (
-    Command,
-    ReplaceSpec,
-    StartRun,
-    Undelete,
-)
+from state.commands import Command, ReplaceSpec, StartRun, Undelete
 from state.entries import Batch
 
 Durability = Annotated[

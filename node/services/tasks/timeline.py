@@ -15,7 +15,7 @@ from state import merge
 MOST = 200
 PLUGINS = ("/source", "/sink", "/transform")
 """Values in these sections are not shown: an earlier spec may have held a password."""
-WISHES = {
+COMMAND_TEXTS = {
     "pause": "paused",
     "resume": "resumed",
     "cancel": "cancelled",
@@ -37,14 +37,14 @@ def timeline(reader: TaskReader) -> list[LogEntry]:
 
 
 def _changes(reader: TaskReader) -> Iterator[LogEntry]:
-    wishes = sorted(reader.facts.commands, key=lambda wish: (wish.revision, wish.at_ms))
+    commands = sorted(reader.facts.commands, key=lambda command: (command.revision, command.at_ms))
 
     def spec(count: int) -> Any:
-        return msgspec.to_builtins(effective(reader.raw, merge.desired(wishes[:count])).current)
+        return msgspec.to_builtins(effective(reader.raw, merge.desired(commands[:count])).current)
 
-    for at, wish in list(enumerate(wishes))[-MOST:]:
-        text = WISHES.get(wish.kind) or _changed(spec(at), spec(at + 1)) or wish.kind
-        yield LogEntry(instant(wish.at_ms), text)
+    for at, command in list(enumerate(commands))[-MOST:]:
+        text = COMMAND_TEXTS.get(command.kind) or _changed(spec(at), spec(at + 1)) or command.kind
+        yield LogEntry(instant(command.at_ms), text)
 
 
 def _changed(before: Any, after: Any) -> str:

@@ -8,38 +8,23 @@ from typing import Literal
 from aiohttp import web
 
 from collect_node.schema.backup import MAX_HISTORY, ImportRequest, ImportResult, TaskHistory
-from node.api.request import (
-    read_table,
-)
+from node.api.request import read_table
 from node.api.route import get, post
-from node.calls import (
-    Call,
-    handles,
-)
+from node.calls import Call, handles
 from node.clock import wall_ms
 from node.core import user_facts
 from node.core.history import History
 from node.core.user_facts import FactOf
 from node.problems import Refused, count_errors, refuse
 from node.service import Host
-from node.services.tasks.replicas import (
-    PathTask,
-    ReadTask,
-    Replicas,
-)
+from node.services.tasks.replicas import PathTask, ReadTask, Replicas
 from node.services.tasks.store import require_disks
 from node.services.tasks.submit import TaskSubmits
 from node.spec.problems import InvalidSpec
 from sharding.ids import parse
 from state import facts as model
 from state import merge
-from state.commands import (
-    Command,
-    Pause,
-    ReplayLetters,
-    RetryRun,
-    Undelete,
-)
+from state.commands import Command, Pause, ReplayLetters, RetryRun, Undelete
 from state.snapshot import Kept
 from state.storage.archive import packed, unpacked
 
