@@ -14,6 +14,8 @@ from msgspec.json import encode
 
 from collect_node import Client, ProblemError
 from node import service
+from node.api import request
+from node.api.route import get
 from node.execution.shared_rate import TenantResources
 from node.problems import refuse
 from node.services import SERVICES
@@ -22,8 +24,16 @@ from tests.node.running import RunningNode, ready
 from tests.reference import ROOT
 
 
+def test_the_route() -> None:
+    example = blocks(ROOT / "docs" / "developing.md", "python")[0]
+    names: dict[str, Any] = {**vars(request), "get": get, "Note": dict}
+    exec(example, names)
+    (route,) = names["list_notes"].routes
+    assert {parameter.name for parameter in route.parameters} == {"topic", "tenant", "limit", "old"}
+
+
 async def test_the_metric_the_check_and_the_permit(tmp_path: Path) -> None:
-    metric, check = blocks(ROOT / "docs" / "developing.md", "python")
+    _, metric, check = blocks(ROOT / "docs" / "developing.md", "python")
     names: dict[str, Any] = {**vars(service), "Sequence": Sequence, "refuse": refuse, "count": 7}
     exec(f"def found():\n    {metric}\n{check}\n    async def metrics(self):\n        return found()", names)
     with closing(RunningNode(tmp_path, services=(*SERVICES, names["SmallTasks"]))) as node:

@@ -15,7 +15,7 @@ OUTPUT = {"text", "console", "json"}
 BLOCKS = {
     ("cache.md", "promql"): 1,  # tests/node/services/metrics/test_prometheus.py
     ("client.md", "python"): 1,  # test_client.py
-    ("developing.md", "python"): 2,  # test_service.py
+    ("developing.md", "python"): 3,  # test_service.py
     ("http.md", "toml part"): 6,  # test_tasks.py
     ("programs.md", "python"): 1,  # test_tasks.py
     ("resources.md", "python"): 1,  # test_service.py
