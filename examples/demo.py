@@ -90,9 +90,7 @@ class Demo:
                 written = {name: task.run.records.written if task.run else 0 for name, task in now.items()}
                 ended = all(task.state == "succeeded" for task in now.values())
                 bars.show(written, last=ended)
-                if lost := [
-                    f"{task.name} {task.state}: {task.reason}" for task in now.values() if is_lost(task)
-                ]:
+                if lost := [f"{task.name} {task.state}: {task.reason}" for task in now.values() if is_lost(task)]:
                     raise DemoError("; ".join(lost))
                 if ended:
                     break
@@ -141,9 +139,7 @@ class Demo:
             missing, extra = (wanted - got).total(), (got - wanted).total()
             if missing or extra:
                 raise DemoError(f"{name}: {missing:,} rows are missing, {extra:,} are too many")
-            self.console.print(
-                f"  [green]equal[/green]: {name:14} {got.total():6,} rows, none lost, none twice"
-            )
+            self.console.print(f"  [green]equal[/green]: {name:14} {got.total():6,} rows, none lost, none twice")
 
     def keep(self) -> None:
         shutil.rmtree(OUT, ignore_errors=True)
@@ -181,9 +177,7 @@ def published(folder: Path) -> Counter[str]:
     """The rows in the visible parts of a file sink."""
     parts = sorted(path for path in folder.glob("*.jsonl") if not path.name.startswith("."))
     return Counter(
-        canonical(json.loads(line))
-        for path in parts
-        for line in path.read_text(encoding="utf-8").splitlines()
+        canonical(json.loads(line)) for path in parts for line in path.read_text(encoding="utf-8").splitlines()
     )
 
 

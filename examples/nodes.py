@@ -15,9 +15,7 @@ from collect_node import Client
 
 COMMAND = Path(sys.executable).with_name("collect-node")
 NAMES = ("a", "b", "c")
-FACTS = re.compile(
-    r"^collect-node \S+ \S+ \((?P<id>\S+)\) in .*\nhttp +(?P<url>\S+)\nmesh +\S+\n", re.MULTILINE
-)
+FACTS = re.compile(r"^collect-node \S+ \S+ \((?P<id>\S+)\) in .*\nhttp +(?P<url>\S+)\nmesh +\S+\n", re.MULTILINE)
 SHOWN = 1500
 """last characters of a node's log that a failure shows"""
 
@@ -130,9 +128,7 @@ class Mesh:
         """Wait, at most 30 s, until the mesh sees all nodes alive and ready."""
         end = time.monotonic() + 30
         while True:
-            seen = {
-                node.id for node in (await client.get_cluster()).nodes if node.state == "alive" and node.ready
-            }
+            seen = {node.id for node in (await client.get_cluster()).nodes if node.state == "alive" and node.ready}
             if seen >= {node.id for node in self.nodes}:
                 return
             if time.monotonic() > end:

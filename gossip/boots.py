@@ -94,9 +94,7 @@ class Boots:
         """
         core = self._core
         others = [m.id for m in core.table.members.values() if m.state in LIVE and m.id != core.me]
-        boots = sorted(
-            (self._later_boots[node] for node in others if node in self._later_boots), reverse=True
-        )
+        boots = sorted((self._later_boots[node] for node in others if node in self._later_boots), reverse=True)
         majority = len(others) // 2 + 1
         if len(boots) >= majority:
             core.conflict(core.me, (core.own.address,), boots[majority - 1], now)

@@ -145,9 +145,7 @@ class Claims:
             self._contacts.member_died(now)
             core.tell(about, Dead(about, known.boot, known.incarnation), now)
         else:
-            core.timers.set(
-                ("suspicion", about), now + core.config.probe_interval, span=core.config.probe_interval
-            )
+            core.timers.set(("suspicion", about), now + core.config.probe_interval, span=core.config.probe_interval)
 
     def record(self, record: Record, sender: NodeId, now: float) -> None:
         """Applies one record of a push-pull.
@@ -221,9 +219,7 @@ class Claims:
         _plausible_life(record)
         age = min(record.age, self._core.config.retention)
         meta = decode_meta(record.meta)
-        member = Member(
-            record.id, record.boot, record.incarnation, record.state, record.address, meta, now - age
-        )
+        member = Member(record.id, record.boot, record.incarnation, record.state, record.address, meta, now - age)
         self._boots.note_boot(record.id, record.boot, sender)
         self._settle(member, record.meta)
         if known is None or not _looks_same(known, member):

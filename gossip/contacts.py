@@ -98,9 +98,7 @@ class Contacts:
         is told.
         """
         if self.healing(now) and ("heal", "") not in self._core.timers:
-            self._core.timers.set(
-                ("heal", ""), now + self._core.config.probe_interval * self._core.rng.random()
-            )
+            self._core.timers.set(("heal", ""), now + self._core.config.probe_interval * self._core.rng.random())
 
     def healing(self, now: float) -> bool:
         return now - self._returns[0] < self._core.config.reconnect_interval

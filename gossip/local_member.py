@@ -82,9 +82,7 @@ class LocalMember:
 
     def _plausible(self, incarnation: int) -> None:
         if incarnation - self._core.own.incarnation > MAX_JUMP:
-            raise Malformed(
-                f"incarnation {incarnation} of this node, whose own is {self._core.own.incarnation}"
-            )
+            raise Malformed(f"incarnation {incarnation} of this node, whose own is {self._core.own.incarnation}")
 
     def _refute(self, accused: int, now: float) -> None:
         self._raise(self._core.own, accused, None, now)

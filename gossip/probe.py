@@ -152,9 +152,7 @@ class Prober:
         self._relays[sequence] = Relay(sender, address, request.sequence, request.target)
         core.timers.set(("relay", sequence), now + core.config.nack_share * core.config.probe_timeout)
         known = core.table.members.get(request.target)
-        core.send(
-            request.target, request.address, encode(Ping(sequence, request.target)), *self.accusation(known)
-        )
+        core.send(request.target, request.address, encode(Ping(sequence, request.target)), *self.accusation(known))
 
     def relay_due(self, sequence: int, now: float) -> None:
         """Sends the Nack the first time the timer fires. An interval later it drops the relay, since an Ack would

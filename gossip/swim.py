@@ -135,9 +135,7 @@ class Swim:
             self._finish()
         return core.effects
 
-    def _command(
-        self, event: Contact | SetMeta | SetAddress | Leave | Forget | Retire | Readmit, now: float
-    ) -> None:
+    def _command(self, event: Contact | SetMeta | SetAddress | Leave | Forget | Retire | Readmit, now: float) -> None:
         match event:
             case Contact(contact, address):
                 self._contacts.add([(contact, address)], now)
@@ -323,9 +321,7 @@ class Swim:
         core, config = self._core, self._core.config
         targets = core.table.sample(
             config.gossip_fanout,
-            lambda one: (
-                one.state in LIVE or (one.state is State.DEAD and now - one.since < config.gossip_to_dead)
-            ),
+            lambda one: one.state in LIVE or (one.state is State.DEAD and now - one.since < config.gossip_to_dead),
         )
         if not targets:
             core.broadcasts.clear()

@@ -27,14 +27,7 @@ def split(address: str) -> tuple[str, int]:
     bracketed = host.startswith("[") and host.endswith("]")
     if bracketed:
         host = host[1:-1]
-    valid = (
-        colon
-        and host
-        and port.isascii()
-        and port.isdigit()
-        and int(port) <= 65535
-        and (":" in host) == bracketed
-    )
+    valid = colon and host and port.isascii() and port.isdigit() and int(port) <= 65535 and (":" in host) == bracketed
     if (
         not valid
         or len(address.encode("utf-8", "replace")) > MAX_LENGTH

@@ -114,9 +114,7 @@ class App:
         config = self.config
         self._data = DataDirectory(config.node.data_dir)
         life.callback(self._data.close)
-        check_exposure(
-            str(config.http.bind), tls=config.http.tls_cert is not None, insecure=config.http.insecure
-        )
+        check_exposure(str(config.http.bind), tls=config.http.tls_cert is not None, insecure=config.http.insecure)
         start = await self._found_or_join(self._data)
         self._registry, self._roots = Registry.installed(), roots_of(config)
         self._rules = NetworkRules(**msgspec.structs.asdict(config.network))
@@ -141,19 +139,13 @@ class App:
         self.access, self._revisions = _load(AccessTokens, folder), _load(Revisions, folder)
         self._commons = {kind: _load(kind, folder) for service in self._services for kind in service.commons}
         self._secrets, self._storage = _open_data(config, salvage=self._salvage)
-        self.core = _new_core(
-            config, self.me, self._boot, self._registry, self._storage, founded=start.founded
-        )
+        self.core = _new_core(config, self.me, self._boot, self._registry, self._storage, founded=start.founded)
         self.core.table.mesh_id = start.cluster.mesh_id
         self.events = EventStream()
-        self.driver = CoreDriver(
-            self.core, self._storage, _pace(config), send=self._send, on_notice=self._on_notice
-        )
+        self.driver = CoreDriver(self.core, self._storage, _pace(config), send=self._send, on_notice=self._on_notice)
         self.driver.load(folder)
         self._data.used_by(self.version, upgraded=False)
-        raise_boot(
-            folder, self._boot - 1
-        )  # only now: a start that is refused for a damaged log changes nothing
+        raise_boot(folder, self._boot - 1)  # only now: a start that is refused for a damaged log changes nothing
 
     def _open_sockets(self, life: AsyncExitStack) -> None:
         """Bind the port for bulk data, and admit only members of the roster to it."""
@@ -317,9 +309,7 @@ class App:
             asked=(*start.addresses, *mesh.seeds),
             address=self.membership.address,
         )
-        self._address = AddressCheck(
-            self.membership.address, bind=mesh.bind.host, advertise=mesh.advertise is not None
-        )
+        self._address = AddressCheck(self.membership.address, bind=mesh.bind.host, advertise=mesh.advertise is not None)
 
     def _refused(self) -> int:
         return self._gate.refused + self._plane.unlisted + self.membership.refused
@@ -440,9 +430,7 @@ def _load(kind: type[C], folder: Path) -> C:
     return kind.load(folder / kind.file, time.time())
 
 
-def _new_core(
-    config: Config, me: NodeId, boot: Boot, registry: Registry, storage: Storage, *, founded: bool
-) -> Core:
+def _new_core(config: Config, me: NodeId, boot: Boot, registry: Registry, storage: Storage, *, founded: bool) -> Core:
     local = config.gossip.profile == "local"
     return Core(
         me,

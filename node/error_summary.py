@@ -44,6 +44,4 @@ def _attempts(group: list[ErrorEntry]) -> str:
     """How often the shards were tried, and when the first of them is tried again."""
     attempt = max(entry.attempt for entry in group)
     again = min((entry.retry_at for entry in group if entry.retry_at), default=None)
-    return (f" (attempt {attempt})" if attempt else "") + (
-        f"; the next attempt is at {again}" if again else ""
-    )
+    return (f" (attempt {attempt})" if attempt else "") + (f"; the next attempt is at {again}" if again else "")

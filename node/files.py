@@ -48,9 +48,7 @@ class DataDirectory:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(self._fd)
-            raise CannotStart(
-                f"{path} is in use by another collect-node; give this one its own --data-dir"
-            ) from None
+            raise CannotStart(f"{path} is in use by another collect-node; give this one its own --data-dir") from None
         try:
             self.format = require_format(path)
         except CannotStart:
@@ -111,8 +109,7 @@ def require_usable(path: Path) -> None:
 
 def _unusable(path: Path, why: str) -> CannotStart:
     return CannotStart(
-        f"node.data_dir {path} cannot be used: {why}; choose another with --data-dir, or give this user "
-        "write access"
+        f"node.data_dir {path} cannot be used: {why}; choose another with --data-dir, or give this user write access"
     )
 
 

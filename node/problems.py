@@ -68,9 +68,7 @@ def refuse(
 
 def invalid(errors: Sequence[ProblemItem], what: str = "the task") -> Refused:
     """Refuse a request because of these errors in its content."""
-    return Refused(
-        problem(422, "invalid", count_errors(errors, what), errors=errors, title="Invalid request")
-    )
+    return Refused(problem(422, "invalid", count_errors(errors, what), errors=errors, title="Invalid request"))
 
 
 def count_errors(errors: Sequence[ProblemItem], what: str) -> str:

@@ -30,9 +30,7 @@ class BenchOptions(PluginOptions, kw_only=True):
     """With no records the task does nothing, which measures the cost of a task itself."""
 
     records: Annotated[Count, about("How many records to make.", 1000)] = 0
-    record_bytes: Annotated[
-        int, about("The approximate size of each record in bytes.", 200, ge=0, le=1 << 20)
-    ] = 92
+    record_bytes: Annotated[int, about("The approximate size of each record in bytes.", 200, ge=0, le=1 << 20)] = 92
     columns: Annotated[int, about("The number of columns in each record.", 3, ge=1, le=1000)] = 19
     payload: Annotated[str, about("Any text. It has no effect.", "x")] = ""
 

@@ -72,8 +72,7 @@ _CERTIFICATE = re.compile(r"certificate verify failed: ([^(]+)|InvalidCertificat
 """Finds the reason in certificate errors from Python and from Rust."""
 _SYSTEM = "let the system of the node trust the authority that has signed it"
 _OWN_AUTHORITY = (
-    "if an authority of your own has signed it, name the authority's certificate in [network] ca_file in "
-    "node.toml"
+    "if an authority of your own has signed it, name the authority's certificate in [network] ca_file in node.toml"
 )
 _GLOBAL_V6 = ipaddress.IPv6Network("2000::/3")
 
@@ -116,9 +115,7 @@ class NetworkRules:
         The proxy looks up the host's name, so only a literal address can be checked here. Raises Permanent if it is
         refused.
         """
-        if not self.proxy or any(
-            f".{host}".endswith("." + domain.lower().lstrip(".")) for domain in self.no_proxy
-        ):
+        if not self.proxy or any(f".{host}".endswith("." + domain.lower().lstrip(".")) for domain in self.no_proxy):
             return None
         with contextlib.suppress(ValueError):
             self.check(host, str(ipaddress.ip_address(host)))
@@ -147,9 +144,7 @@ class NetworkRules:
             if reason == "denied"
             else f'to allow it, add "{address}" to [network] allow in node.toml'
         )
-        raise Permanent(
-            f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network"
-        )
+        raise Permanent(f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network")
 
     async def check_host(self, host: str, port: int) -> list[str]:
         """For plugins that open their own connections; see `collect_node.plugin.context.Network`.
@@ -185,9 +180,7 @@ async def address_of(network: context.Network | None, host: str, port: int) -> s
     for address in others:
         with contextlib.suppress(OSError):
             async with asyncio.timeout(PROBE):
-                transport, _ = await asyncio.get_running_loop().create_connection(
-                    asyncio.Protocol, address, port
-                )
+                transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, address, port)
             transport.close()
             return address
     return last

@@ -45,9 +45,7 @@ _ROUTING_HEADER = re.compile(
     re.IGNORECASE,
 )
 """Headers by which a proxy or CDN chooses the site that gets a request."""
-HOST_REMEDY = (
-    "correct the task, or store the secret again with `collect secrets set` and name this host with --host"
-)
+HOST_REMEDY = "correct the task, or store the secret again with `collect secrets set` and name this host with --host"
 
 
 class OptionErrors(CollectError):
@@ -89,9 +87,7 @@ def list_secrets(kind: type[msgspec.Struct], data: Mapping[str, Any]) -> list[st
     return sorted(names)
 
 
-def resolve_options(
-    kind: type[OptionsT], data: Mapping[str, Any], lookup: Callable[[str], str | None]
-) -> OptionsT:
+def resolve_options(kind: type[OptionsT], data: Mapping[str, Any], lookup: Callable[[str], str | None]) -> OptionsT:
     """Decode the options, with the values of secrets. Raises OptionErrors.
 
     `lookup` returns the value of a secret on this node. If it returns None, Retryable is raised.
@@ -124,9 +120,7 @@ def _declare_secrets(node: Any) -> Any:
         annotations = {key: value for key, value in node.items() if key not in ("type", "x-secret")}
         if node["x-secret"] is None:
             return annotations
-        return annotations | (
-            _SECRET_SCHEMA if node["x-secret"] else {"anyOf": [{"type": "string"}, _SECRET_SCHEMA]}
-        )
+        return annotations | (_SECRET_SCHEMA if node["x-secret"] else {"anyOf": [{"type": "string"}, _SECRET_SCHEMA]})
     return {key: _declare_secrets(value) for key, value in node.items()}
 
 
@@ -170,16 +164,12 @@ def _substitute_secrets(
     """Return the data in the current spelling, with `secret(NAME)` for each `{secret: NAME}`, and the errors."""
     plain, old_spellings = to_current_spelling(kind, data)
     problems = [
-        OptionProblem(
-            pointer=pointer, message=f"is the old name of {new}, which is given too", remedy=f"remove {old}"
-        )
+        OptionProblem(pointer=pointer, message=f"is the old name of {new}, which is given too", remedy=f"remove {old}")
         for pointer, old, new, is_duplicate in old_spellings
         if is_duplicate
     ]
     for path, strict in _list_secret_paths(kind):
-        plain = _replace_at_path(
-            plain, path, "", functools.partial(_substitute_secret, strict, secret, problems)
-        )
+        plain = _replace_at_path(plain, path, "", functools.partial(_substitute_secret, strict, secret, problems))
     return plain, problems
 
 
@@ -192,10 +182,7 @@ def _replace_at_path(data: Any, path: OptionPath, at: str, change: Callable[[Any
         keys = list(data) if step == ANY_ITEM else [step] if step in data else []
         return {
             **data,
-            **{
-                key: _replace_at_path(data[key], rest, f"{at}/{_escape_pointer(str(key))}", change)
-                for key in keys
-            },
+            **{key: _replace_at_path(data[key], rest, f"{at}/{_escape_pointer(str(key))}", change) for key in keys},
         }
     if isinstance(data, list) and step == ANY_ITEM:
         return [_replace_at_path(item, rest, f"{at}/{index}", change) for index, item in enumerate(data)]
@@ -244,9 +231,7 @@ def _find_struct_problems(
     yield from problems
 
 
-def _find_field_problems(
-    kind: type[msgspec.Struct], data: Mapping[str, Any], at: str
-) -> Iterator[OptionProblem]:
+def _find_field_problems(kind: type[msgspec.Struct], data: Mapping[str, Any], at: str) -> Iterator[OptionProblem]:
     fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
     for key, value in data.items():
         if key not in fields:
@@ -255,9 +240,7 @@ def _find_field_problems(
         if name in data:
             yield from _find_value_problems(field.type, data[name], f"{at}/{_escape_pointer(name)}")
         elif field.required:
-            yield OptionProblem(
-                pointer=f"{at}/{_escape_pointer(name)}", message="is missing", remedy=f"add {name}"
-            )
+            yield OptionProblem(pointer=f"{at}/{_escape_pointer(name)}", message="is missing", remedy=f"add {name}")
 
 
 def _report_refusal(at: str, data: Mapping[str, Any], error: msgspec.ValidationError) -> OptionProblem:
@@ -296,9 +279,7 @@ def _find_value_problems(kind: Any, value: Any, at: str) -> Iterator[OptionProbl
         yield from problems
 
 
-def _find_nested_problems(
-    kind: Any, value: Any, at: str, error: msgspec.ValidationError
-) -> Iterator[OptionProblem]:
+def _find_nested_problems(kind: Any, value: Any, at: str, error: msgspec.ValidationError) -> Iterator[OptionProblem]:
     for part in _split_union(kind):
         origin, arguments = get_origin(part), get_args(part)
         if isinstance(part, type) and issubclass(part, msgspec.Struct) and isinstance(value, Mapping):
@@ -352,9 +333,7 @@ def _escape_pointer(part: str) -> str:
 def list_recipients(plugin: type[Plugin], options: Any) -> list[str]:
     """List everything that may receive a secret: the plugin's addresses, and sites that headers such as `Host` name."""
     tables = (value for name, value in walk_options(options) if name == "headers" and isinstance(value, dict))
-    routed = [
-        str(value) for table in tables for name, value in table.items() if _ROUTING_HEADER.fullmatch(name)
-    ]
+    routed = [str(value) for table in tables for name, value in table.items() if _ROUTING_HEADER.fullmatch(name)]
     connected = list(plugin.list_hosts(options))
     return connected + routed if connected else []
 

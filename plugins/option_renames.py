@@ -32,9 +32,7 @@ class OldSpelling(NamedTuple):
         return f"{path}: {self.old} is the old spelling of {self.new}; it still works, but please update the task"
 
 
-def to_current_spelling(
-    kind: type[msgspec.Struct], table: Mapping[str, Any]
-) -> tuple[Any, list[OldSpelling]]:
+def to_current_spelling(kind: type[msgspec.Struct], table: Mapping[str, Any]) -> tuple[Any, list[OldSpelling]]:
     """Return the options as the plugin names them, and the old spellings that they had. The options may be invalid."""
     speller = _Speller(to_stored=False)
     return speller.respell(_inspect_renames(kind), table, ""), speller.old_spellings
@@ -63,9 +61,7 @@ def _walk_type(kind: inspect.Type) -> Iterator[inspect.Type]:
     yield kind
     match kind:
         case (
-            inspect.Metadata(type=inner)
-            | inspect.CollectionType(item_type=inner)
-            | inspect.DictType(value_type=inner)
+            inspect.Metadata(type=inner) | inspect.CollectionType(item_type=inner) | inspect.DictType(value_type=inner)
         ):
             yield from _walk_type(inner)
         case inspect.UnionType():
@@ -113,9 +109,7 @@ class _Speller:
             old = _get_extra(field.type).get(_NAME)
             if old and old != new and old in table:
                 given = old
-                self.old_spellings.append(
-                    OldSpelling(f"{pointer}/{old}", old, new, is_duplicate=new in table)
-                )
+                self.old_spellings.append(OldSpelling(f"{pointer}/{old}", old, new, is_duplicate=new in table))
             if given in table:
                 value = self.respell(field.type, table.pop(given), f"{pointer}/{given}")
                 table[old if old and self._to_stored else new] = value

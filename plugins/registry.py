@@ -35,9 +35,7 @@ class UnknownPlugin(Permanent):
         self.kind, self.name, self.known, self.reason = kind, name, known, reason
         self.suggestion = None if reason else find_nearest_name(name, known)
         hint = f"; did you mean {self.suggestion}?" if self.suggestion else f"; available: {', '.join(known)}"
-        super().__init__(
-            f"{kind} {name!r} does not load: {reason}" if reason else f"there is no {kind} {name!r}{hint}"
-        )
+        super().__init__(f"{kind} {name!r} does not load: {reason}" if reason else f"there is no {kind} {name!r}{hint}")
 
 
 class PluginInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,13 +74,9 @@ class Registry:
     def installed(cls, points: Iterable[importlib.metadata.EntryPoint] | None = None) -> "Registry":
         """The plugins that the given entry points name; default: those of this environment. Imports nothing yet."""
         registry = cls()
-        known = (
-            importlib.metadata.entry_points() if points is None else importlib.metadata.EntryPoints(points)
-        )
+        known = importlib.metadata.entry_points() if points is None else importlib.metadata.EntryPoints(points)
         for kind, base in BASES.items():
-            for point in sorted(
-                known.select(group=f"collect_node.{base.__name__.lower()}s"), key=_precedence
-            ):
+            for point in sorted(known.select(group=f"collect_node.{base.__name__.lower()}s"), key=_precedence):
                 registry._register(kind, point)
         return registry
 

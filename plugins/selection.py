@@ -106,12 +106,8 @@ def selection_of(
         cursor = since.value
         if _domain(cursor) == ordering.STRING and layout is not formats.STANDARD:
             key = layout.read(cursor)  # an earlier version stored it in the source's form
-            cursor, layout = (
-                (cursor, formats.STANDARD) if key is None else (ordering.from_sort_key(key), layout)
-            )
-        keep = ordering.build_cursor_filter(
-            cursor, inclusive=since.inclusive, read=layout.read, misfits=misfits
-        )
+            cursor, layout = (cursor, formats.STANDARD) if key is None else (ordering.from_sort_key(key), layout)
+        keep = ordering.build_cursor_filter(cursor, inclusive=since.inclusive, read=layout.read, misfits=misfits)
         return Selection(since.field, keep, layout, "the cursor", misfits, "not above the cursor", reports)
     except ValueError as error:
         raise Permanent(str(error), code="range") from None
@@ -134,9 +130,7 @@ def _in_range(
     if covers is None and request.ranges:
         inner, gaps = keep, [ordering.build_range_filter(*gap, read=layout.read) for gap in request.ranges]
         keep = lambda value: inner(value) and not any(gap(value) for gap in gaps)  # noqa: E731
-    return Selection(
-        field, keep, layout, "the range", misfits, "outside of the range" if whole else "", reports
-    )
+    return Selection(field, keep, layout, "the range", misfits, "outside of the range" if whole else "", reports)
 
 
 def _domain(bound: Any) -> int | None:
@@ -144,9 +138,7 @@ def _domain(bound: Any) -> int | None:
     return None if key is None else key[0]
 
 
-def layout_of(
-    field: str, domain: int | None, sample: Sample | None, layouts: Mapping[str, str]
-) -> formats.Layout:
+def layout_of(field: str, domain: int | None, sample: Sample | None, layouts: Mapping[str, str]) -> formats.Layout:
     """How the values of a field are written: as the task says in `layouts`, else as the first values show.
 
     `domain`: what they are compared with; None: nothing yet. Raises Permanent if the values fit several layouts.

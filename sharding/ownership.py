@@ -88,12 +88,7 @@ class Ownership:
         node must still run with that boot.
         """
         member = self.members.get(NodeId(node))
-        return (
-            member is not None
-            and _alive(member)
-            and member.meta.ready
-            and (boot is None or member.boot == boot)
-        )
+        return member is not None and _alive(member) and member.meta.ready and (boot is None or member.boot == boot)
 
     def steward(self, slot: int, claim: Token, now: float) -> NodeId | None:
         """The steward of a slot. claim: the largest claim in the slot's ledger.

@@ -109,9 +109,7 @@ class Placement:
         """
         if slot not in self._copies:
             home = region_of(slot)
-            others = [
-                column for region, columns in self._by_region.items() if region != home for column in columns
-            ]
+            others = [column for region, columns in self._by_region.items() if region != home for column in columns]
             there = bool(others) and home in self._by_region
             self._copies[slot] = _ranked(others, slot)[0] if there else None
         return self._copies[slot]

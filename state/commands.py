@@ -130,9 +130,7 @@ COMMAND_TYPES = {
 }
 
 
-def encode_command(
-    command: Command, *, revision: int, at_ms: int, indices: list[int], by: str = ""
-) -> CommandFact:
+def encode_command(command: Command, *, revision: int, at_ms: int, indices: list[int], by: str = "") -> CommandFact:
     """Build the fact that stores a command for the tasks with these indices."""
     arguments = {
         field.name: value
@@ -146,8 +144,6 @@ def encode_command(
 def decode_command(fact: CommandFact) -> Command | None:
     """Read the command of a fact. Return None if its kind is from a later version, or its fields are malformed."""
     try:
-        return msgspec.convert(
-            {**fact.arguments, "run": fact.run}, COMMAND_TYPES[fact.kind], builtin_types=(bytes,)
-        )
+        return msgspec.convert({**fact.arguments, "run": fact.run}, COMMAND_TYPES[fact.kind], builtin_types=(bytes,))
     except (KeyError, msgspec.ValidationError):
         return None

@@ -221,9 +221,7 @@ def _deletes(reader: _Reader, shape: Shape) -> None:
         raise Malformed("deletes another client's entries")
     for _ in range(reader.varint()):
         clock, length = reader.varint(), reader.varint()
-        if not 0 < length <= len(shape.replaced) or not shape.replaced.issuperset(
-            range(clock, clock + length)
-        ):
+        if not 0 < length <= len(shape.replaced) or not shape.replaced.issuperset(range(clock, clock + length)):
             raise Malformed("deletes what it does not replace")
 
 

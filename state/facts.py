@@ -460,9 +460,7 @@ def assemble_pieces(
         return None
     del waiting[name]
     try:
-        data = zlib.decompressobj().decompress(
-            b"".join(received[at] for at in sorted(received)), LARGEST_WHOLE
-        )
+        data = zlib.decompressobj().decompress(b"".join(received[at] for at in sorted(received)), LARGEST_WHOLE)
     except zlib.error as error:
         raise ValueError(f"damaged pieces: {error}") from None
     return msgspec.msgpack.decode(data, type=kind)

@@ -105,9 +105,7 @@ class Ledger:
         changes: list[Change] = []
         for batch, key, fact in facts:
             known = self.batches.get(batch) if batch is not None else None
-            segment = (
-                known.segment if known and known.segment in self._segments else self._open_segment(author)
-            )
+            segment = known.segment if known and known.segment in self._segments else self._open_segment(author)
             written.setdefault(segment, []).append((key, value := model.encode(fact)))
             self._note_checked(key, value, fact)
             self._add(segment, key, fact)
@@ -268,9 +266,7 @@ class Ledger:
         erased: dict[str | None, set[tuple[int, str]]] = {}
         for name, batch in self.batches.items():
             erased[name] = {(index, letter) for index, task in batch.tasks.items() for letter in task.erased}
-        pruned = {
-            name for name, batch in self.batches.items() for task in batch.tasks.values() if task.summaries
-        }
+        pruned = {name for name, batch in self.batches.items() for task in batch.tasks.values() if task.summaries}
         for key, value in self._stored():
             if pruned and batch_of(key) in pruned and self._index.replaced(key):
                 continue
@@ -301,9 +297,7 @@ class Ledger:
             place = self._places.pop(key)
             self._entries.pop((place.client, place.clock), None)
         waiting = self._index.pieces.items()
-        self._index.pieces = {
-            name: some for name, some in waiting if f"{name}|{min(some, default=0)}" in kept
-        }
+        self._index.pieces = {name: some for name, some in waiting if f"{name}|{min(some, default=0)}" in kept}
 
     def _as_kept(self, key: str, value: bytes) -> Kept:
         place = self._places.get(key)
@@ -324,9 +318,7 @@ class Ledger:
             list(archived),
         )
 
-    def adopt(
-        self, base: Base, rows: Mapping[str, Sequence[Kept]] | None = None
-    ) -> tuple[list[Change], list[str]]:
+    def adopt(self, base: Base, rows: Mapping[str, Sequence[Kept]] | None = None) -> tuple[list[Change], list[str]]:
         """Merges another replica's snapshot by the rule in `state.snapshot`.
 
         rows: the archived facts of batches that are still in memory here. Returns what changed, and the batches
@@ -440,9 +432,7 @@ class Ledger:
         if found is None:
             holder = self._segments.get(place.segment)
             value = (holder.document.get(key) if holder is not None else None) or self._kept[key]
-            found = specs_in(
-                key, value, model.unchecked if self._checked.get(key) == hash(value) else self._check
-            )
+            found = specs_in(key, value, model.unchecked if self._checked.get(key) == hash(value) else self._check)
             self._parts = {key: found}
         return found
 
@@ -467,9 +457,7 @@ def remove_erased_records(key: str, value: bytes, erased: AbstractSet[tuple[int,
         if isinstance(fact, Letters):
             index = int(key.split("|")[2])
             fact.letters[:] = [
-                replace(letter, record=None, reason="", position=None)
-                if (index, letter.id) in erased
-                else letter
+                replace(letter, record=None, reason="", position=None) if (index, letter.id) in erased else letter
                 for letter in fact.letters
             ]
         else:

@@ -224,9 +224,7 @@ def run_fact(facts: Mapping[Any, RunFact] | Iterable[RunFact]) -> RunFact | None
         (only,) = facts.values()
         return only
     values = facts.values() if isinstance(facts, Mapping) else facts
-    return max(
-        values, key=lambda fact: (_FINALITY.get(fact.state, 0), fact.token, fact.finished_ms), default=None
-    )
+    return max(values, key=lambda fact: (_FINALITY.get(fact.state, 0), fact.token, fact.finished_ms), default=None)
 
 
 def live_shards(run: RunFacts) -> dict[str, Live]:
@@ -235,9 +233,7 @@ def live_shards(run: RunFacts) -> dict[str, Live]:
     for author in sorted(run.live):
         for key, live in run.live[author].shards.items():
             known = result.get(key)
-            if key not in run.ended and (
-                known is None or (live.token, live.at_ms) > (known.token, known.at_ms)
-            ):
+            if key not in run.ended and (known is None or (live.token, live.at_ms) > (known.token, known.at_ms)):
                 result[key] = live
     return result
 
@@ -297,9 +293,7 @@ def collected(task: TaskFacts, generation: int, revision: int = 0) -> list[Colle
         if (fact := run_fact(run.facts)) is not None:
             plan, new = (plan_of(run), fact.totals.fields) if fact.published else (None, {})
             noted, published = plan.notes if plan else {}, (fact.origin or name) if fact.published else ""
-            found.append(
-                Collected(name, fact.generation, fact.revision, fact.cursor, noted, new, [], published)
-            )
+            found.append(Collected(name, fact.generation, fact.revision, fact.cursor, noted, new, [], published))
     found = [one for one in found if one.generation == generation and one.revision >= revision]
     return sorted(found, key=attrgetter("run"))
 
@@ -321,9 +315,7 @@ def covered(task: TaskFacts, generation: int) -> list[tuple[str, tuple[Any, Any]
     The parts of pruned runs have no run.
     """
     found: dict[tuple[str, str], tuple[str, tuple[Any, Any]]] = {}
-    for old in (
-        one for summary in task.summaries for one in summary.collected if one.generation == generation
-    ):
+    for old in (one for summary in task.summaries for one in summary.collected if one.generation == generation):
         found.update({("", repr(part)): ("", part) for part in old.covered})
     for name, run in sorted(task.runs.items()):
         fact, plan = run_fact(run.facts), plan_of(run)

@@ -60,9 +60,7 @@ def add(task: TaskFacts, summary: Summary) -> None:
             _forget(run, writer)
         if not run.writers:
             del task.runs[name]
-    task.old_letters = {
-        at: some for at, some in letters.items() if some and not replaced([summary], "l", *at)
-    }
+    task.old_letters = {at: some for at, some in letters.items() if some and not replaced([summary], "l", *at)}
     gone = set[str]().union(*letters.values()) - {letter for _, letter in task.letters()}
     task.erased = (task.erased - gone).union(*(one.erased for one in task.summaries))
 

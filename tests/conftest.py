@@ -81,9 +81,7 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None]:
     """Some tests allow a driver to forget a socket. Free it behind them, or its warning fails any later test."""
     yield
-    if item.get_closest_marker("filterwarnings") and not (
-        nextitem and nextitem.get_closest_marker("filterwarnings")
-    ):
+    if item.get_closest_marker("filterwarnings") and not (nextitem and nextitem.get_closest_marker("filterwarnings")):
         with warnings.catch_warnings(action="ignore", category=ResourceWarning):
             gc.collect()
 

@@ -151,9 +151,7 @@ async def test_three_containers_bear_a_kill_and_a_new_image() -> None:
         load = asyncio.create_task(_load(client, accepted))
         await do(f"sleep 3; podman kill {PROJECT}_a_1; sleep 15; podman start {PROJECT}_a_1")
         await whole()
-        await do(
-            f"printf 'FROM {PROJECT}\\nENV RELEASE=2' | podman build -t {PROJECT} -f - examples/deploy/work"
-        )
+        await do(f"printf 'FROM {PROJECT}\\nENV RELEASE=2' | podman build -t {PROJECT} -f - examples/deploy/work")
         for name in URLS:
             container = f"{PROJECT}_{name}_1"
             assert await do(f"podman stop {container} >&2; podman wait {container}") == "0"

@@ -157,8 +157,7 @@ def _commands() -> str:
 def _node_flags() -> str:
     actions = build_parser()._actions
     rows = [
-        (f"`{action.option_strings[-1]} {action.metavar or ''}".rstrip() + "`", action.help or "")
-        for action in actions
+        (f"`{action.option_strings[-1]} {action.metavar or ''}".rstrip() + "`", action.help or "") for action in actions
     ]
     return _table(("flag", "meaning"), rows)
 

@@ -66,9 +66,7 @@ def installed(source: Path, folder: Path) -> Path:
 
 
 def previous(folder: Path) -> Path:
-    tags = run(
-        "git", "tag", "--merged", "HEAD^", "--sort=-version:refname", "--list", "v*", cwd=SOURCE
-    ).split()
+    tags = run("git", "tag", "--merged", "HEAD^", "--sort=-version:refname", "--list", "v*", cwd=SOURCE).split()
     revision = os.environ.get("PREVIOUS") or next(iter(tags), UNTAGGED)
     run("git", "archive", "--output", folder / "previous.zip", revision, cwd=SOURCE)
     shutil.unpack_archive(folder / "previous.zip", folder / "previous")
@@ -149,9 +147,7 @@ def debian(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A minimal Debian. Its user `ada` has this repository and its wheel in `work`. DEBIAN: a ready tree to copy."""
     tree = tmp_path_factory.mktemp("install") / "debian"
     make = ["mmdebstrap", "--variant=minbase", "--include=pipx,sudo,systemd", "bookworm"]
-    subprocess.run(
-        [*(["cp", "-a", os.environ["DEBIAN"]] if "DEBIAN" in os.environ else make), tree], check=True
-    )
+    subprocess.run([*(["cp", "-a", os.environ["DEBIAN"]] if "DEBIAN" in os.environ else make), tree], check=True)
     for name in (TRUSTED, "/etc/hosts"):  # it reaches the packages as this host does
         shutil.copy(name, f"{tree}{name}")
     wheel_of(SOURCE, work := tree / "etc/skel/work")

@@ -117,9 +117,7 @@ def run_mongodb(folder: Path, *flags: str, port: int = 0, standalone: bool = Fal
     replica_set = {"_id": "rs", "members": [{"_id": 0, "host": f"127.0.0.1:{port}"}]}
 
     def answers() -> None:
-        with MongoClient[dict[str, object]](
-            url, directConnection=True, serverSelectionTimeoutMS=500
-        ) as client:
+        with MongoClient[dict[str, object]](url, directConnection=True, serverSelectionTimeoutMS=500) as client:
             hello = client.admin.command("hello")
             if hello.get("isreplicaset"):  # not initiated yet
                 client.admin.command("replSetInitiate", replica_set)

@@ -71,21 +71,15 @@ def plot(points: Sequence[Point]) -> str:
     """An SVG of memory, log and archive in MB over tasks."""
     width, height, most = 720, 300, max(max(p.rss, p.log, p.archive) for p in points) * 1.1
     scale = (width - 80) / max(1, points[-1].tasks)
-    parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height + 40}" font-family="sans-serif">'
-    ]
+    parts = [f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height + 40}" font-family="sans-serif">']
     for level in range(0, int(most) + 1, max(10, int(most / 5) // 10 * 10)):
         y = height - level / most * (height - 20)
         parts.append(f'<path d="M60 {y:.0f}H{width - 20}" stroke="#ddd"/>')
         parts.append(f'<text x="52" y="{y + 4:.0f}" font-size="11" text-anchor="end">{level} MB</text>')
     for name, colour, at in (("memory", "#06c", 1), ("log", "#c60", 2), ("archive", "#090", 4)):
-        line = " ".join(
-            f"{60 + p.tasks * scale:.1f},{height - p[at] / most * (height - 20):.1f}" for p in points
-        )
+        line = " ".join(f"{60 + p.tasks * scale:.1f},{height - p[at] / most * (height - 20):.1f}" for p in points)
         parts.append(f'<polyline points="{line}" fill="none" stroke="{colour}" stroke-width="2"/>')
-        parts.append(
-            f'<text x="{80 + at * 110}" y="{height + 32}" font-size="12" fill="{colour}">{name}</text>'
-        )
+        parts.append(f'<text x="{80 + at * 110}" y="{height + 32}" font-size="12" fill="{colour}">{name}</text>')
     parts.append(f'<text x="60" y="{height + 16}" font-size="11">0</text>')
     parts.append(
         f'<text x="{width - 20}" y="{height + 16}" font-size="11" text-anchor="end">{points[-1].tasks:,} tasks</text>'

@@ -118,9 +118,7 @@ def label(path: Path) -> str:
 def test_a_core_is_pure(path: Path) -> None:
     """No clock, disk, network, thread or chance of its own; `random.Random` is a type of what is handed in."""
     reached = {module for module, _ in imports(path) if module.split(".")[0] in IMPURE}
-    reached |= {
-        module for module, _ in imports(path) if below(module, ("node.clock", "node.files", "state.storage"))
-    }
+    reached |= {module for module, _ in imports(path) if below(module, ("node.clock", "node.files", "state.storage"))}
     assert not reached, f"imports {sorted(reached)}"
     tree = ast.parse(path.read_text(encoding="utf-8"))
     used = {name.attr for name in ast.walk(tree) if isinstance(name, ast.Attribute)
@@ -163,9 +161,7 @@ def test_no_files_and_no_folders_import_each_other_in_a_circle() -> None:
     files = dependencies()
     folders: dict[str, set[str]] = {}
     for module, others in files.items():
-        folders.setdefault(folder(module), set()).update(
-            {folder(other) for other in others} - {folder(module)}
-        )
+        folders.setdefault(folder(module), set()).update({folder(other) for other in others} - {folder(module)})
     for graph in (files, folders):
         graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names the circle
 
@@ -176,11 +172,7 @@ def test_layers(package: str) -> None:
     for path in sources(ROOT / package):
         for module, name in imports(path):
             whole = f"{module}.{name}" if name else module
-            if (
-                module.split(".")[0] in STDLIB
-                or below(module, LAYERS[package])
-                or below(whole, LAYERS[package])
-            ):
+            if module.split(".")[0] in STDLIB or below(module, LAYERS[package]) or below(whole, LAYERS[package]):
                 continue
             wrong.append(f"{label(path)} imports {whole}")
     assert not wrong, "\n".join(wrong)
@@ -194,9 +186,7 @@ def test_only_the_document_knows_the_crdt_library() -> None:
 
 def test_the_tui_speaks_http_only() -> None:
     """The node does not import it. A command starts it as a process of its own."""
-    users = {
-        label(p) for p in sources(ROOT / "node") if any(below(module, ("tui",)) for module, _ in imports(p))
-    }
+    users = {label(p) for p in sources(ROOT / "node") if any(below(module, ("tui",)) for module, _ in imports(p))}
     assert not users
 
 
@@ -204,19 +194,15 @@ def test_the_plugin_example_needs_the_api_only() -> None:
     """A third party's package builds on `collect_node.plugin` alone."""
     known = ("collect_node.plugin", "collect_example", "plugins.starter", "msgspec", "pytest")
     for path in sources(EXAMPLE) + sources(ROOT / "plugins" / "starter"):
-        wrong = [
-            f"{m}.{n}"
-            for m, n in imports(path)
-            if m.split(".")[0] not in STDLIB and not below(f"{m}.{n}", known)
-        ]
+        wrong = [f"{m}.{n}" for m, n in imports(path) if m.split(".")[0] not in STDLIB and not below(f"{m}.{n}", known)]
         assert not wrong, f"{label(path)} imports {wrong}"
 
 
 def test_no_member_of_a_plugin_is_looked_up_by_name() -> None:
     """The base classes declare every member with its default, so that mypy checks each use."""
-    members = {
-        name for base in (Source, Sink, Transform) for name in [*dir(base), *get_type_hints(base)]
-    } - set(dir(object)) | {"find_ignored"}
+    members = {name for base in (Source, Sink, Transform) for name in [*dir(base), *get_type_hints(base)]} - set(
+        dir(object)
+    ) | {"find_ignored"}
     wrong = [
         f"{label(path)}:{call.lineno}"
         for package in ("collect_node", "node", "plugins")
@@ -235,9 +221,7 @@ def test_the_node_knows_no_internals_of_file_sinks() -> None:
 
 
 def test_importing_the_contract_loads_only_msgspec() -> None:
-    script = (
-        "import sys; old = {*sys.modules}; import collect_node.plugin.testing; print(*{*sys.modules} - old)"
-    )
+    script = "import sys; old = {*sys.modules}; import collect_node.plugin.testing; print(*{*sys.modules} - old)"
     loaded = subprocess.check_output([sys.executable, "-c", script], cwd=ROOT, text=True).split()
     packages = {name.partition(".")[0] for name in loaded if not name.startswith("_")}
     assert packages - STDLIB <= {"collect_node", "msgspec", "typing_extensions"}

@@ -16,9 +16,7 @@ def _tests(scenarios: int, worlds: int, small: int) -> list[str]:
 
 
 @pytest.mark.parametrize("workers", [3, 4, 5, 8])
-@pytest.mark.parametrize(
-    ("scenarios", "worlds", "small"), [(90, 300, 2800), (5, 5, 0), (300, 10, 40), (1, 90, 7)]
-)
+@pytest.mark.parametrize(("scenarios", "worlds", "small"), [(90, 300, 2800), (5, 5, 0), (300, 10, 40), (1, 90, 7)])
 def test_each_once(workers: int, scenarios: int, worlds: int, small: int) -> None:
     tests = _tests(scenarios, worlds, small)
     assert sorted(dealt(tests, workers, str)) == sorted(tests)

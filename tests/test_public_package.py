@@ -54,8 +54,7 @@ def test_the_command_line_and_the_tui_send_no_raw_requests() -> None:
 
 def test_the_small_wheel_needs_the_same_versions_as_the_full_one() -> None:
     small, full = (
-        tomllib.loads((folder / "pyproject.toml").read_text())["project"]
-        for folder in (ROOT / "collect_node", ROOT)
+        tomllib.loads((folder / "pyproject.toml").read_text())["project"] for folder in (ROOT / "collect_node", ROOT)
     )
     assert set(small["dependencies"]) <= set(full["dependencies"])
     assert small["requires-python"] == full["requires-python"]
@@ -71,9 +70,7 @@ def test_the_launcher_leaves_the_search_path_alone(tmp_path: Path) -> None:
     """Moving site-packages to the front instead would let it shadow the standard library."""
     (tmp_path / "probe.py").write_text("import sys\ndef main(): print(sys.path)")
     paths = [
-        subprocess.check_output(
-            [sys.executable, "-P", *words], env={**os.environ, "PYTHONPATH": str(tmp_path)}
-        )
+        subprocess.check_output([sys.executable, "-P", *words], env={**os.environ, "PYTHONPATH": str(tmp_path)})
         for words in (["-m", "collect_node.launcher", "probe"], ["-c", "import probe; probe.main()"])
     ]
     assert paths[0] == paths[1]

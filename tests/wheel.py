@@ -156,9 +156,7 @@ def collect(commands: Path, work: Path, client_python: Path | None = None) -> No
         if node.poll() is None:
             node.kill()
             node.wait()
-    lines = [
-        line for part in sorted((work / "rows").glob("*.jsonl")) for line in part.read_text().splitlines()
-    ]
+    lines = [line for part in sorted((work / "rows").glob("*.jsonl")) for line in part.read_text().splitlines()]
     got = sorted(int(json.loads(line)["id"]) for line in lines)
     assert got == list(range(ROWS)), f"{len(got)} rows published, {ROWS} are in the source"
     assert "word" not in lines[0], "the user's transform did not run"

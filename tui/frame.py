@@ -30,9 +30,7 @@ SMALL = 20
 """With at most this many lines for tasks and events, the events panel is hidden."""
 
 
-def frame(
-    snapshot: Snapshot, looking: Looking, now: float, height: int, several: Sequence[Tab] = ()
-) -> RenderableType:
+def frame(snapshot: Snapshot, looking: Looking, now: float, height: int, several: Sequence[Tab] = ()) -> RenderableType:
     """`height`: the terminal's lines, which are never exceeded. `several`: the tabs, if several meshes are watched."""
     if several:
         return Group(tabs(several), frame(snapshot, looking, now, height - 1))
@@ -74,9 +72,7 @@ def _page(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[Renderabl
     name, ref = looking.page
     shown = view.lines(snapshot, looking.page)[looking.scroll :][:room]
     title = plain(f"{name}  {view.named(snapshot, [ref])}".strip())
-    yield Panel(
-        Text("\n").join(map(plain, shown)), title=title, title_align="left", height=room, border_style="cyan"
-    )
+    yield Panel(Text("\n").join(map(plain, shown)), title=title, title_align="left", height=room, border_style="cyan")
 
 
 def _mark(looking: Looking, focus: str, rows: int) -> int | None:
@@ -130,9 +126,7 @@ def _task(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[Renderabl
     yield _facts(f"{task.name or ''}  {task.id}".strip(), facts)
     rows = view.shards(snapshot)
     cursor = min(looking.cursor, max(0, len(rows) - 1))
-    yield shards(
-        rows, task.run.shards if task.run else {}, height=max(1, room - len(facts) - 2 - FRAME), cursor=cursor
-    )
+    yield shards(rows, task.run.shards if task.run else {}, height=max(1, room - len(facts) - 2 - FRAME), cursor=cursor)
 
 
 def _task_facts(task: Task, snapshot: Snapshot) -> dict[str, object]:

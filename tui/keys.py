@@ -148,11 +148,7 @@ def _ask(looking: Looking, action: str, snapshot: Snapshot) -> Looking:
     if looking.readonly:
         return replace(looking, message="read only: started with --readonly")
     refs = _chosen(looking, snapshot)
-    return (
-        replace(looking, asking=Control(action, refs))
-        if refs
-        else replace(looking, message="no task selected")
-    )
+    return replace(looking, asking=Control(action, refs)) if refs else replace(looking, message="no task selected")
 
 
 def _move(looking: Looking, key: str, snapshot: Snapshot) -> Looking:
@@ -166,9 +162,7 @@ def _move(looking: Looking, key: str, snapshot: Snapshot) -> Looking:
     if key == "esc":
         return _back(looking)
     if key in "123456789"[: looking.meshes] and looking.meshes > 1:
-        return replace(
-            looking, mesh=int(key) - 1, marks=frozenset(), place="cluster", ref="", focus="tasks", cursor=0
-        )
+        return replace(looking, mesh=int(key) - 1, marks=frozenset(), place="cluster", ref="", focus="tasks", cursor=0)
     next_sort = view.SORTS[(view.SORTS.index(looking.sort) + 1) % len(view.SORTS)]
     changes: dict[str, dict[str, Any]] = {
         "/": {"typing": looking.filter},
@@ -183,13 +177,9 @@ def _move(looking: Looking, key: str, snapshot: Snapshot) -> Looking:
 def _back(looking: Looking) -> Looking:
     """Return to the list. In the list, remove the marks, and then the filter."""
     if looking.place != "cluster":
-        return replace(
-            looking, place="cluster", ref="", focus="tasks", cursor=looking.cursor_before, cursor_before=0
-        )
+        return replace(looking, place="cluster", ref="", focus="tasks", cursor=looking.cursor_before, cursor_before=0)
     return (
-        replace(looking, marks=frozenset())
-        if looking.marks
-        else replace(looking, filter="", focus="tasks", cursor=0)
+        replace(looking, marks=frozenset()) if looking.marks else replace(looking, filter="", focus="tasks", cursor=0)
     )
 
 

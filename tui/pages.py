@@ -17,9 +17,7 @@ async def _errors(client: Client, ref: str) -> list[str]:
 
 async def _log(client: Client, ref: str) -> list[str]:
     """What happened to the task, the newest first."""
-    lines = [
-        f"{error.at}  {error.step} {error.shard}: {error.reason}" for error in await client.list_errors(ref)
-    ]
+    lines = [f"{error.at}  {error.step} {error.shard}: {error.reason}" for error in await client.list_errors(ref)]
     entries = await client.get_task_log(ref)
     return sorted([*lines, *(f"{entry.at}  {entry.text}" for entry in entries)], reverse=True)
 
@@ -30,18 +28,12 @@ async def _spec(client: Client, ref: str) -> list[str]:
 
 async def _failures(client: Client, _: str) -> list[str]:
     groups = (await client.summarize_failures()).groups
-    return [
-        f"{len(group.tasks):>5,}  {group.cause}  [{' '.join(list(group.tasks.values())[:3])}]"
-        for group in groups
-    ]
+    return [f"{len(group.tasks):>5,}  {group.cause}  [{' '.join(list(group.tasks.values())[:3])}]" for group in groups]
 
 
 async def _doctor(client: Client, _: str) -> list[str]:
     found = await client.diagnose_nodes()
-    return [
-        f"{each.state:<8} {each.check:<13} {'; '.join(filter(None, (each.what, each.remedy)))}"
-        for each in found
-    ]
+    return [f"{each.state:<8} {each.check:<13} {'; '.join(filter(None, (each.what, each.remedy)))}" for each in found]
 
 
 async def _alerts(client: Client, _: str) -> list[str]:

@@ -42,9 +42,7 @@ SHORTEST = 10
 WIDE = 120
 """The terminal width from which the columns in `SPARE` are shown."""
 SPARE = frozenset({"region", "memory", "slots", "queued", "mode", "pr", "steward", "attempt", "position"})
-NUMBERS = frozenset(
-    {"memory", "slots", "running", "queued", "records/s", "pr", "records", "rate", "eta", "attempt"}
-)
+NUMBERS = frozenset({"memory", "slots", "running", "queued", "records/s", "pr", "records", "rate", "eta", "attempt"})
 
 
 def state(word: str) -> Text:
@@ -152,9 +150,7 @@ def _shortened(name: Text | str, width: int) -> Text | str:
 def members(rows: Sequence[MemberRow], *, height: int, cursor: int | None) -> Listing:
     columns = ("name", "state", "region", "cpu", "memory", "slots", "running", "queued", "records/s", "")
     shown = [(at, _member(rows[at])) for at in window(len(rows), cursor or 0, height)]
-    return Listing(
-        columns, shown, height=height, cursor=cursor, title=f"members  {counts(row.state for row in rows)}"
-    )
+    return Listing(columns, shown, height=height, cursor=cursor, title=f"members  {counts(row.state for row in rows)}")
 
 
 def _member(row: MemberRow) -> list[Text | str]:
@@ -162,9 +158,7 @@ def _member(row: MemberRow) -> list[Text | str]:
     return [plain(row.name), state(row.state), plain(row.region), bar(row.cpu, 8), *load, plain(row.note)]
 
 
-def tasks(
-    rows: Sequence[TaskRow], *, height: int, cursor: int | None, title: str, marks: frozenset[str]
-) -> Listing:
+def tasks(rows: Sequence[TaskRow], *, height: int, cursor: int | None, title: str, marks: frozenset[str]) -> Listing:
     columns = ("task", "state", "mode", "pr", "progress", "records", "rate", "eta", "steward", "")
     shown = [(at, _task(rows[at], marks)) for at in window(len(rows), cursor or 0, height)]
     return Listing(columns, shown, height=height, cursor=cursor, title=title)
@@ -198,9 +192,7 @@ def _shard(row: ShardRow) -> list[Text | str]:
 
 def events(lines: Sequence[str], *, height: int) -> Panel:
     shown = (
-        Text("\n").join(plain(line) for line in lines[-height:])
-        if lines
-        else Text("none yet", style="bright_black")
+        Text("\n").join(plain(line) for line in lines[-height:]) if lines else Text("none yet", style="bright_black")
     )
     shown.no_wrap = True
     shown.overflow = "ellipsis"

@@ -162,9 +162,7 @@ def header(snapshot: Snapshot, now: float) -> Header:
     age = None if snapshot.fetched is None else max(0.0, now - snapshot.fetched)
     alive = sum(node.state == "alive" for node in nodes)
     sick = cluster is None or alive < sum(node.state != "left" for node in nodes) or not all_ready(nodes)
-    verdict = (
-        f", {cluster.health.state}" if cluster and cluster.health and cluster.health.state != "good" else ""
-    )
+    verdict = f", {cluster.health.state}" if cluster and cluster.health and cluster.health.state != "good" else ""
     return Header(
         health=f"{alive}/{len(nodes)} nodes{verdict}" if cluster else "no answer yet",
         sick=sick or bool(verdict),
@@ -173,9 +171,7 @@ def header(snapshot: Snapshot, now: float) -> Header:
         backlog=number(cluster.backlog if cluster else 0),
         eta=_drained(cluster),
         spark=sparkline(snapshot.history),
-        states="  ".join(f"{cluster.tasks[s]:,} {s}" for s in TASK_STATES if cluster.tasks.get(s))
-        if cluster
-        else "",
+        states="  ".join(f"{cluster.tasks[s]:,} {s}" for s in TASK_STATES if cluster.tasks.get(s)) if cluster else "",
         source=snapshot.url,
         age="" if age is None else f"{age:.0f} s ago",
         stale=age is None or age > 3 or snapshot.trouble is not None,

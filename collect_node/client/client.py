@@ -186,9 +186,7 @@ class Client(Connection):
         """List the runs of a task, the oldest first."""
         return await self._get(list[Run], "tasks", ref, "runs", tenant=tenant)
 
-    async def list_shards(
-        self, ref: str, *, tenant: str | None = None, run: str | None = None
-    ) -> list[Shard]:
+    async def list_shards(self, ref: str, *, tenant: str | None = None, run: str | None = None) -> list[Shard]:
         """List all shards of the run with the id `run`, or of the latest run."""
         shards: list[Shard] = []
         while True:
@@ -310,9 +308,7 @@ class Client(Connection):
 
     async def reset_state(self, ref: str, *, tenant: str | None = None) -> Task:
         """Make a task forget its cursor and coverage. Its next run collects everything and replaces the result."""
-        return await self.request(
-            "DELETE", _build_path("tasks", ref, "state"), Task, query={"tenant": tenant}
-        )
+        return await self.request("DELETE", _build_path("tasks", ref, "state"), Task, query={"tenant": tenant})
 
     async def mark_run_normal(
         self, ref: str, *, run: str | None = None, undo: bool = False, tenant: str | None = None
@@ -464,9 +460,7 @@ class Client(Connection):
 
         """
         body = {"ttl": ttl, "holder": holder, **({} if token is None else {"token": token})}
-        return await self.request(
-            "PUT", _build_path("locks", name), Lock, json=body, query={"tenant": tenant}
-        )
+        return await self.request("PUT", _build_path("locks", name), Lock, json=body, query={"tenant": tenant})
 
     async def get_lock(self, name: str, *, tenant: str | None = None) -> Lock:
         """Return whether a lock is held, and by whom."""
@@ -481,9 +475,7 @@ class Client(Connection):
         """List the limits of nodes, tenants, tasks and remote systems, and how much of each is used."""
         return await self._get(list[ResourceUse], "resources")
 
-    async def acquire_permit(
-        self, key: str, holder: str, *, ttl: float, tenant: str | None = None
-    ) -> Allocation:
+    async def acquire_permit(self, key: str, holder: str, *, ttl: float, tenant: str | None = None) -> Allocation:
         """Take or renew one permit of the concurrency limit that the tasks with the `rate_key` `key` share.
 
         `holder` is your name for the permit. It expires after `ttl` seconds. If none is free, the status is 409.
@@ -530,9 +522,7 @@ class Client(Connection):
         """List the silences that are in force."""
         return await self._get(list[Silence], "silences")
 
-    async def create_silence(
-        self, expires: Duration, *, reason: str | None = None, **matchers: str | None
-    ) -> Silence:
+    async def create_silence(self, expires: Duration, *, reason: str | None = None, **matchers: str | None) -> Silence:
         """Suppress the messages about matching alerts for a while: `create_silence("2h", tasks="shop-*")`.
 
         The matchers are `alert` (an id), `rule`, `tenant` and `tasks`. Without any, all alerts are silenced.
@@ -602,9 +592,7 @@ class Client(Connection):
         """List the secrets of all live nodes, without their values."""
         return await self._get(list[Secret], "secrets")
 
-    async def store_secret(
-        self, name: str, value: str, *, hosts: Iterable[str] | None = None
-    ) -> SecretChange:
+    async def store_secret(self, name: str, value: str, *, hosts: Iterable[str] | None = None) -> SecretChange:
         """Store a secret on all live nodes. If you give `hosts`, tasks can send the secret only to these hosts."""
         body = {"value": value, "hosts": None if hosts is None else list(hosts)}
         return await self.request("PUT", _build_path("secrets", name), SecretChange, json=body)

@@ -281,9 +281,7 @@ class Connection:
         for url in self.urls:
             try:
                 with _translate_errors():
-                    async with await self._send(
-                        "GET", url + path, self._headers, idle=STREAM_TIMEOUT
-                    ) as response:
+                    async with await self._send("GET", url + path, self._headers, idle=STREAM_TIMEOUT) as response:
                         with file.open("wb") as target:
                             async for chunk in response.content.iter_any():
                                 target.write(chunk)
@@ -313,9 +311,7 @@ class Connection:
                     break
         raise Unreachable(self._urls, reason)
 
-    async def stream_events(
-        self, *, task: str | None = None, after: str | None = None
-    ) -> AsyncIterator[Event]:
+    async def stream_events(self, *, task: str | None = None, after: str | None = None) -> AsyncIterator[Event]:
         """Yield the events of the mesh as they happen, without end. If a node fails, continue through another.
 
         An event of the kind "reset" means that events may have been missed, so read the current state again.
@@ -353,9 +349,7 @@ class Connection:
                 raise Unreachable(self._urls, reason)
             await asyncio.sleep(RETRY_DELAY)
 
-    async def _read_events(
-        self, url: str, task: str | None, after: str | None
-    ) -> AsyncIterator[Event | None]:
+    async def _read_events(self, url: str, task: str | None, after: str | None) -> AsyncIterator[Event | None]:
         """Yield the events that one node sends, and None for each heartbeat."""
         headers = {**self._headers, "Accept": "text/event-stream"}
         if after is not None:
@@ -367,9 +361,7 @@ class Connection:
                     if frame is None:
                         yield None
                     else:
-                        yield Event(
-                            id=frame.id, kind=frame.kind, data=_decode_response(frame.data, dict[str, Any])
-                        )
+                        yield Event(id=frame.id, kind=frame.kind, data=_decode_response(frame.data, dict[str, Any]))
 
     def _try_first(self, url: str) -> None:
         self._urls.remove(url)
@@ -433,16 +425,12 @@ def _translate_errors() -> Iterator[None]:
         reason = "connection refused" if error.errno == errno.ECONNREFUSED else str(error)
         raise _NoResponse(reason or type(error).__name__, sent=False) from error
     except aiohttp.ClientResponseError as error:  # its own text quotes the bytes that came instead
-        raise _NoResponse(
-            "the port does not speak HTTP; use the node's HTTP port, not a mesh port"
-        ) from error
+        raise _NoResponse("the port does not speak HTTP; use the node's HTTP port, not a mesh port") from error
     except (aiohttp.ClientConnectionError, aiohttp.ClientPayloadError, TimeoutError) as error:
         raise _NoResponse(str(error) or type(error).__name__) from error
 
 
-async def _send_once(
-    request: "aiohttp.ClientRequest", send: "aiohttp.ClientHandlerType"
-) -> "aiohttp.ClientResponse":
+async def _send_once(request: "aiohttp.ClientRequest", send: "aiohttp.ClientHandlerType") -> "aiohttp.ClientResponse":
     """Keep aiohttp from repeating a PUT or DELETE, which would hide that the node may have received it."""
     with _translate_errors():
         return await send(request)
@@ -472,9 +460,7 @@ def _decode_problem(response: "aiohttp.ClientResponse", content: bytes) -> Probl
         problem = msgspec.json.decode(content, type=Problem)
     except (msgspec.DecodeError, UnicodeDecodeError):
         answer = f"{response.url.origin()} answered {response.status} {response.reason}"
-        problem = _build_unexpected_problem(
-            response.status, f"{answer}, but is not a collect-node; check the URL"
-        )
+        problem = _build_unexpected_problem(response.status, f"{answer}, but is not a collect-node; check the URL")
     retry_after = response.headers.get("Retry-After", "")
     return ProblemError(problem, retry_after=float(retry_after) if retry_after.isdigit() else None)
 

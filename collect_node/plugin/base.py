@@ -205,9 +205,7 @@ class RecordSource(Source[OptionsT]):
             for _ in range(count):
                 checksum.update(to_json(await anext(records, None)))
             if count and checksum.hexdigest() != stored_checksum:
-                self.context.log(
-                    "the source has changed since the interruption; all its records are read again"
-                )
+                self.context.log("the source has changed since the interruption; all its records are read again")
                 restarts, count, checksum = restarts + 1, 0, hashlib.blake2b(digest_size=16)
                 await stack.aclose()
                 records = await stack.enter_async_context(contextlib.aclosing(self.read_records()))

@@ -115,9 +115,7 @@ class Locks(Protocol):
     happen twice, send `lock.number` with it and let the resource refuse a smaller number than it has seen.
     """
 
-    def hold(
-        self, name: str, *, ttl: float = 30.0, wait: float | None = None
-    ) -> AbstractAsyncContextManager[HeldLock]:
+    def hold(self, name: str, *, ttl: float = 30.0, wait: float | None = None) -> AbstractAsyncContextManager[HeldLock]:
         """Take the lock, hold it during the block, then free it. Raises Retryable (code "lock-lost") if it was lost.
 
         Args:
@@ -141,9 +139,7 @@ class Cache(Protocol):
     async def get(self, kind: str, keys: Sequence[str], *, durable: bool = False) -> dict[str, bytes]:
         """Return the entries of those keys that are in the cache."""
 
-    async def put(
-        self, kind: str, entries: Mapping[str, bytes], *, ttl: float, durable: bool = False
-    ) -> None:
+    async def put(self, kind: str, entries: Mapping[str, bytes], *, ttl: float, durable: bool = False) -> None:
         """Keep the entries for `ttl` seconds. A value above 3 MiB is not kept."""
 
 

@@ -167,15 +167,11 @@ def check_url(field: str, url: str, schemes: Iterable[str], example: str) -> Spl
     """
     scheme, _, rest = url.partition("://")
     if scheme.lower() not in schemes or not rest.partition("/")[0]:
-        raise InvalidOption(
-            field, f"must be a URL like {example}", allowed=[f"{name}://" for name in schemes]
-        )
+        raise InvalidOption(field, f"must be a URL like {example}", allowed=[f"{name}://" for name in schemes])
     check_hosts(field, url)
     parts = urlsplit(url)
     if ":" in parts.netloc.rpartition("@")[0]:
-        raise InvalidOption(
-            field, "contains a password", remedy='remove it, and set password = { secret = "NAME" }'
-        )
+        raise InvalidOption(field, "contains a password", remedy='remove it, and set password = { secret = "NAME" }')
     return parts
 
 
@@ -189,9 +185,7 @@ def check_driver_url(
     """
     parts = check_url("url", url, schemes, example)
     if re.search(r"[\x00-\x1f\x7f#]", url):  # some drivers read on after a `#`
-        raise InvalidOption(
-            "url", "contains # or a control character", remedy="percent-encode it, or remove it"
-        )
+        raise InvalidOption("url", "contains # or a control character", remedy="percent-encode it, or remove it")
     if not several_hosts and len(parse_hosts(url)) > 1:
         raise InvalidOption("url", "must name a single host", remedy=f"write it like {example}")
     lowered = {entry.lower() for entry in allowed}

@@ -217,9 +217,7 @@ def from_sort_key(key: SortKey) -> Any:
     """Return the canonical value that has this sort key."""
     domain, value = key
     if domain == NUMBER and isinstance(value, int) and not -(2**63) <= value < 2**64:
-        return str(
-            value
-        )  # `to_sort_key` reads it back as a number; msgspec encodes integers up to 64 bits only
+        return str(value)  # `to_sort_key` reads it back as a number; msgspec encodes integers up to 64 bits only
     if isinstance(value, LongNumber):
         return str(value.digits)
     if domain != INSTANT:
@@ -239,8 +237,7 @@ def parse_bounds(from_: Any, to: Any) -> tuple[SortKey, SortKey]:
     assert high is not None
     if low[0] != high[0]:
         raise ValueError(
-            f"from is {from_!r} ({DOMAINS[low[0]]}) and to is {to!r} ({DOMAINS[high[0]]}); "
-            "both must be of one kind"
+            f"from is {from_!r} ({DOMAINS[low[0]]}) and to is {to!r} ({DOMAINS[high[0]]}); both must be of one kind"
         )
     if low > high:
         raise ValueError(f"from is {from_!r}, which is after to ({to!r}); swap them")
@@ -286,12 +283,8 @@ def build_cursor_filter(
     ):  # the previous run found only missing values, so accept every domain
         return _build_cached_filter(lambda key: key > low or (inclusive and key == low), None, read=read)
     if inclusive:
-        return _build_cached_filter(
-            lambda key: key[0] == domain and key >= low, domain, read=read, misfits=misfits
-        )
-    return _build_cached_filter(
-        lambda key: key[0] == domain and key > low, domain, read=read, misfits=misfits
-    )
+        return _build_cached_filter(lambda key: key[0] == domain and key >= low, domain, read=read, misfits=misfits)
+    return _build_cached_filter(lambda key: key[0] == domain and key > low, domain, read=read, misfits=misfits)
 
 
 def adapt_parser(domain: int | None, read: KeyParser) -> KeyParser:
@@ -355,14 +348,10 @@ def split_range(from_: Any, to: Any, step: str | float | None = None) -> list[tu
     following = _build_stepper(low, step)
     while (cut := following(cuts[-1], len(cuts))) < high:
         if cut <= cuts[-1]:
-            raise ValueError(
-                f"step {step!r} is too small to advance from {from_sort_key(low)!r}; use a larger one"
-            )
+            raise ValueError(f"step {step!r} is too small to advance from {from_sort_key(low)!r}; use a larger one")
         cuts.append(cut)
         if len(cuts) > MAX_STEPS:
-            raise ValueError(
-                f"step {step!r} cuts the range into more than {MAX_STEPS} slices; use a larger one"
-            )
+            raise ValueError(f"step {step!r} cuts the range into more than {MAX_STEPS} slices; use a larger one")
     ends = [from_sort_key(cut) for cut in [*cuts, high]]
     return list(itertools.pairwise(ends))
 
@@ -379,18 +368,14 @@ def _build_stepper(low: SortKey, step: str | float) -> Callable[[SortKey, int], 
         raise ValueError(f"step {step!r} cannot cut a range of text; leave step out")
     match = _STEP.fullmatch(step.strip()) if isinstance(step, str) else None
     if match is None:
-        raise ValueError(
-            f'step {step!r} does not fit a range of instants; give one like "1d", "2h" or "month"'
-        )
+        raise ValueError(f'step {step!r} does not fit a range of instants; give one like "1d", "2h" or "month"')
     amount, unit = match[1], match[2]
     if unit in _SECONDS and amount and float(amount) > 0:
         length = round(float(amount) * _SECONDS[unit] * 10**9)
         return lambda _, count: (INSTANT, start + count * length)
     calendar = _CALENDAR.get(unit) or _CALENDAR.get(unit.removesuffix("s"))
     if calendar is None or not (amount or "1").isdigit() or int(amount or 1) < 1:
-        raise ValueError(
-            f"step {step!r} is unknown; give a duration (ms s m h d w) or day, week, month, quarter, year"
-        )
+        raise ValueError(f"step {step!r} is unknown; give a duration (ms s m h d w) or day, week, month, quarter, year")
     multiple = int(amount or 1)
     return lambda cut, _: (INSTANT, _find_next_border(cut[1], calendar, multiple))
 
@@ -487,11 +472,7 @@ def merge_reported(known: Any, reported: Any) -> Any:
     """
     old, new = to_sort_key(known), to_sort_key(reported)
     differ = old is not None and new is not None and old[0] != new[0]
-    return (
-        reported
-        if differ and (is_text_cursor(reported) or not is_text(reported))
-        else pick_higher(known, reported)
-    )
+    return reported if differ and (is_text_cursor(reported) or not is_text(reported)) else pick_higher(known, reported)
 
 
 def advance_cursor(before: Any, maxima: Iterable[Any]) -> Any:
@@ -501,9 +482,7 @@ def advance_cursor(before: Any, maxima: Iterable[Any]) -> Any:
     for maximum in comparable:
         best = pick_higher(best, maximum)
     texts = sum(map(is_text_cursor, comparable))
-    if is_text(best) or not (
-        is_text_cursor(before) or (texts >= MIN_TEXT_VALUES and 2 * texts > len(comparable))
-    ):
+    if is_text(best) or not (is_text_cursor(before) or (texts >= MIN_TEXT_VALUES and 2 * texts > len(comparable))):
         return best
     values = (unwrap_cursor(maximum) for maximum in (before, *comparable))
     top = max(text for text in values if isinstance(text, str) and not is_null_marker(text))

@@ -161,9 +161,7 @@ async def check_source(
             )
         all_records += whole[0]
     if expected is not None:
-        assert count_records(all_records) == count_records(expected), (
-            "the records of all shards differ from `expected`"
-        )
+        assert count_records(all_records) == count_records(expected), "the records of all shards differ from `expected`"
     if kind.limits_own_rate and all_records:
         assert suite.budget.taken, "collect: with limits_own_rate = True it must await context.budget.take()"
     return all_records
@@ -194,9 +192,7 @@ async def check_failure(
     raise AssertionError("the source cannot be read, but it raises nothing")
 
 
-async def check_transform(
-    make: Callable[[], Transform], options: Any, records: Sequence[Record]
-) -> list[Record]:
+async def check_transform(make: Callable[[], Transform], options: Any, records: Sequence[Record]) -> list[Record]:
     """Check that a transform keeps positions, is repeatable, and leaves its input alone. Return the new records.
 
     Args:
@@ -213,9 +209,7 @@ async def check_transform(
         transform = make()
         await transform.initialize(make_context(options))
         results.append(transform.apply(batch))
-        assert batch.records == list(records), (
-            "apply: it changes the records that it gets; it must make new ones"
-        )
+        assert batch.records == list(records), "apply: it changes the records that it gets; it must make new ones"
     assert (results[0].start, results[0].end) == (batch.start, batch.end), "apply: it must keep the positions"
     assert results[0] == results[1], "apply: it gives something else the second time"
     return results[0].records
@@ -263,9 +257,7 @@ class _SourceSuite:
             rest = rest[len(batch.records) :]
             again = await self.collect_batches(plan, _round_trip(batch.end, Any), size)
             resumed = [record for resumed_batch in again for record in resumed_batch.records]
-            assert resumed == rest, (
-                f"shard {plan.key}: resuming from {batch.end!r} does not give the remaining records"
-            )
+            assert resumed == rest, f"shard {plan.key}: resuming from {batch.end!r} does not give the remaining records"
         return records
 
     async def _check_cancellation(self, plan: ShardPlan, size: int) -> None:
@@ -277,9 +269,7 @@ class _SourceSuite:
         await stream.aclose()
         await source.shutdown()
 
-    async def check_queue(
-        self, plan: ShardPlan, size: int, expected: Sequence[Record] | None
-    ) -> list[Record]:
+    async def check_queue(self, plan: ShardPlan, size: int, expected: Sequence[Record] | None) -> list[Record]:
         """Return the records of a queue. Check that only unacknowledged records are delivered again."""
         first = await self.collect_batches(plan, None, size)
         records = _list_records(first)
@@ -346,9 +336,7 @@ class SinkTarget(msgspec.Struct, kw_only=True):
     mode: str = "append"
 
 
-async def check_sink(
-    make: Callable[[], Sink], target: Callable[[str], SinkTarget], *, seeds: int = 20
-) -> None:
+async def check_sink(make: Callable[[], Sink], target: Callable[[str], SinkTarget], *, seeds: int = 20) -> None:
     """Check a sink: commits, crashes, two writers at once, publishing, and later runs.
 
     Args:
@@ -395,9 +383,7 @@ class _Writer:
         if self._sink is None:
             self._sink, self._position = await self._suite.open_sink()
             self._written = self._position or 0
-        elif self._written < len(records) and (
-            self._written == (self._position or 0) or self._chance.random() < 0.5
-        ):
+        elif self._written < len(records) and (self._written == (self._position or 0) or self._chance.random() < 0.5):
             end = min(self._written + self._chance.randint(1, 5), len(records))
             await self._sink.write(_make_batch(records, self._written, end))
             self._written = end
@@ -561,9 +547,7 @@ async def _expect_position_moved(sink: Sink, expected: Position, wanted: Positio
 
 
 def _make_batch(records: list[Record], start: int, end: int) -> Batch:
-    return Batch(
-        stream="", records=[dict(record) for record in records[start:end]], start=start or None, end=end
-    )
+    return Batch(stream="", records=[dict(record) for record in records[start:end]], start=start or None, end=end)
 
 
 def _round_trip(value: Any, kind: Any) -> Any:

@@ -23,9 +23,7 @@ SEARCH_TIMEOUT = 60.0
 """The time limit of `Tree.find_files`, in seconds."""
 _WILDCARD = re.compile(r"[*?\[]")
 _FOLDER_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-_FILE_FLAGS = (
-    os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
-)  # opening a pipe must not wait for a writer
+_FILE_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK  # opening a pipe must not wait for a writer
 
 
 DATA_DIR_FILES = ("cluster.key", "archive.sqlite")
@@ -282,6 +280,6 @@ def _matches_part(name: str, part: str, exact: set[str]) -> bool:
     name = unicodedata.normalize("NFC", name)  # a Mac decomposes letters with accents
     if not is_pattern(part):
         return name == unicodedata.normalize("NFC", part)
-    return fnmatch.fnmatchcase(name, unicodedata.normalize("NFC", part)) and part.startswith(
+    return fnmatch.fnmatchcase(name, unicodedata.normalize("NFC", part)) and part.startswith(".") >= name.startswith(
         "."
-    ) >= name.startswith(".")
+    )

@@ -30,12 +30,8 @@ Seconds = Annotated[float, _amount(*_DURATION, r"^([0-9]+(\.[0-9]+)? *(ms|s|m|h|
 Timeout = Annotated[float, _amount(*_DURATION, _POSITIVE + " *(ms|s|m|h|d|w)$", exclusiveMinimum=0)]
 Bytes = Annotated[int, Meta(le=1 << 30), _amount(*_SIZE, _POSITIVE + " *([kKMGT]i?)?[bB]?$", minimum=1)]
 PerSecond = Annotated[float, _amount(*_RATE, _POSITIVE + " */ *(ms|s|sec|m|min|h|d)$", exclusiveMinimum=0)]
-Volume = Annotated[
-    int, Meta(ge=0, le=1 << 60), _amount(*_SIZE, r"^[0-9]{1,6}(\.[0-9]+)? *([kKMGT]i?)?[bB]?$")
-]
-Bound = Annotated[
-    str | int | float, Meta(title="value", description="An instant (RFC 3339), a number, or text.")
-]
+Volume = Annotated[int, Meta(ge=0, le=1 << 60), _amount(*_SIZE, r"^[0-9]{1,6}(\.[0-9]+)? *([kKMGT]i?)?[bB]?$")]
+Bound = Annotated[str | int | float, Meta(title="value", description="An instant (RFC 3339), a number, or text.")]
 Step = Annotated[
     str | int | float,
     Meta(title="step", description='A duration, "day", "week", "month", "quarter", "year", or a number.'),
@@ -59,8 +55,8 @@ class RangeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_d
     """Which part of the data to collect. Required if `mode` is `"range"`."""
 
     field: Annotated[str, about("The field of a record that the range applies to.", "time_hour")]
-    from_: Annotated[Bound, about("Where the range begins. This value is included.", "2013-03-01")] = (
-        msgspec.field(name="from")
+    from_: Annotated[Bound, about("Where the range begins. This value is included.", "2013-03-01")] = msgspec.field(
+        name="from"
     )
     to: Annotated[Bound, about("Where the range ends. This value is not included.", "2013-04-01")]
     step: Annotated[Step | None, about("The length of the parts that the range is cut into.", "week")] = None
@@ -106,9 +102,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     ] = None
     shards: Annotated[
         Count | None,
-        about(
-            "How many parts to cut a run into. By default four for each node. A range uses its `step`.", 16
-        ),
+        about("How many parts to cut a run into. By default four for each node. A range uses its `step`.", 16),
     ] = None
     timeout: Annotated[
         Timeout | None,
@@ -142,9 +136,7 @@ class Retry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     max_delay: Annotated[Seconds, about("The longest delay.", "10m")] = 300.0
 
 
-class PlacementSpec(
-    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True
-):
+class PlacementSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Which nodes may run the task. By default every node that has its plugins, secrets and folders."""
 
     region: Annotated[Region | None, about("Keep the task in this region and run it there.", "eu")] = None
@@ -161,9 +153,9 @@ class ErrorPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     dead_letters: Annotated[
         bool, about("`true` puts the record aside as a dead letter. `false` makes the run fail.", False)
     ] = True
-    max: Annotated[
-        int, about("The run fails if it has more dead letters than this.", 100, ge=0, le=100_000_000)
-    ] = 10_000
+    max: Annotated[int, about("The run fails if it has more dead letters than this.", 100, ge=0, le=100_000_000)] = (
+        10_000
+    )
 
 
 class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -215,9 +207,9 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     name: Annotated[
         TaskName | None, about("Your name for the task: lower-case letters, digits, hyphens.", "weather")
     ] = None
-    tenant: Annotated[
-        Name, about("The tenant that owns the task. Each tenant has its own task names.", "sales")
-    ] = "default"
+    tenant: Annotated[Name, about("The tenant that owns the task. Each tenant has its own task names.", "sales")] = (
+        "default"
+    )
     isolated: Annotated[
         bool,
         about(
@@ -232,9 +224,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
             "range",
         ),
     ] = "full"
-    priority: Annotated[
-        int, about("Within a tenant, tasks with a higher number go first.", 7, ge=0, le=9)
-    ] = 5
+    priority: Annotated[int, about("Within a tenant, tasks with a higher number go first.", 7, ge=0, le=9)] = 5
     schedule: Annotated[
         str | None,
         about("When to run: five-field cron, or `every` and a duration. By default once, now.", "every 5m"),

@@ -156,9 +156,7 @@ class SubmitPlan(msgspec.Struct, kw_only=True):
     since: Any = None
     sinks: list[str] = []
     warnings: list[str] = []
-    anew: Annotated[bool, Meta(description="With the changes, the task would lose cursor and coverage.")] = (
-        False
-    )
+    anew: Annotated[bool, Meta(description="With the changes, the task would lose cursor and coverage.")] = False
 
 
 class Shard(msgspec.Struct, kw_only=True):

@@ -30,9 +30,7 @@ Witness = Callable[[web.Request, web.StreamResponse], None]
 """Called with each request and its answer."""
 
 
-def problem_middleware(
-    limits: ConnectionLimits, guards: Sequence[Guard], witnesses: Sequence[Witness]
-) -> Middleware:
+def problem_middleware(limits: ConnectionLimits, guards: Sequence[Guard], witnesses: Sequence[Witness]) -> Middleware:
     """Build the only middleware. It runs the guards, turns errors into problems, and calls the witnesses."""
 
     @web.middleware
@@ -61,9 +59,7 @@ def _answer_error(request: web.Request, error: Exception) -> web.StreamResponse:
         case web.HTTPException():
             return _http_answer(request, error)
         case ConnectionError() | web.RequestPayloadError():
-            return problem_answer(
-                request, problem(400, "broken-body", "the body is incomplete or wrongly encoded")
-            )
+            return problem_answer(request, problem(400, "broken-body", "the body is incomplete or wrongly encoded"))
         case _:
             log.error(
                 "request %s failed: %s %s",
@@ -72,9 +68,7 @@ def _answer_error(request: web.Request, error: Exception) -> web.StreamResponse:
                 request.path,
                 exc_info=error,
             )
-            return problem_answer(
-                request, problem(500, "internal", "the node failed; its log has the request id")
-            )
+            return problem_answer(request, problem(500, "internal", "the node failed; its log has the request id"))
 
 
 def problem_answer(request: web.Request, told: Problem, *, retry_after: float | None = None) -> web.Response:
@@ -103,9 +97,7 @@ def _detail(request: web.Request, error: web.HTTPException) -> str:
         case web.HTTPNotFound():
             return f"there is nothing at {request.path[:200]}; /openapi.json lists what there is"
         case web.HTTPMethodNotAllowed():
-            return (
-                f"{request.method[:20]} is not allowed here; use {', '.join(sorted(error.allowed_methods))}"
-            )
+            return f"{request.method[:20]} is not allowed here; use {', '.join(sorted(error.allowed_methods))}"
         case web.HTTPRequestEntityTooLarge():
             return error.text or error.reason
         case _:
@@ -145,9 +137,7 @@ def create_app(
         headers["X-Request-Id"] = get_request_id(request)
         headers.setdefault("Cache-Control", "no-store")
 
-    app = web.Application(
-        middlewares=[problem_middleware(limits, guards, witnesses)], client_max_size=MAX_BODY
-    )
+    app = web.Application(middlewares=[problem_middleware(limits, guards, witnesses)], client_max_size=MAX_BODY)
     app[CONTEXT], app[CONNECTIONS], app[SESSIONS] = Context(node_id=node_id), limits, Sessions()
     app.on_response_prepare.append(add_headers)
     app.on_shutdown.append(_close)

@@ -83,9 +83,7 @@ class ApiToken:
         """Refuse a request unless it has a valid token with a sufficient role."""
         self._bearers.release(request)
         header = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
-        if hmac.compare_digest(
-            header, f"Bearer {self._value}".encode()
-        ):  # a shortcut: the owner may do everything
+        if hmac.compare_digest(header, f"Bearer {self._value}".encode()):  # a shortcut: the owner may do everything
             request[CALLER] = OWNER
             return
         route = route_of(request)

@@ -143,6 +143,5 @@ def problems_of(route: Route) -> set[int]:
 def _content(route: Route, shape: Any, known: dict[str, Any]) -> dict[str, Any]:
     """NDJSON has no schema of its own: each line is an item of the list."""
     return {
-        media: {"schema": {"type": "string"} if media == NDJSON else known[repr(shape)]}
-        for media in route.answer_media
+        media: {"schema": {"type": "string"} if media == NDJSON else known[repr(shape)]} for media in route.answer_media
     }

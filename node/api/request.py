@@ -39,9 +39,7 @@ async def read_body(request: web.Request) -> bytes:
                 async for chunk in request.content.iter_any():
                     body += chunk
                     if len(body) > request.client_max_size:
-                        raise web.HTTPRequestEntityTooLarge(
-                            max_size=request.client_max_size, actual_size=len(body)
-                        )
+                        raise web.HTTPRequestEntityTooLarge(max_size=request.client_max_size, actual_size=len(body))
                     held.grow(len(body))
             return bytes(body)
     except TimeoutError:

@@ -193,9 +193,7 @@ def _expand_actions(route: Route) -> list[Route]:
 
 def find_routes(owner: Any) -> Iterator[Route]:
     """List the routes of an object, bound to it. Given a class, list them unbound, which is enough to describe them."""
-    for name, function in inspect.getmembers(
-        owner if isinstance(owner, type) else type(owner), inspect.isfunction
-    ):
+    for name, function in inspect.getmembers(owner if isinstance(owner, type) else type(owner), inspect.isfunction):
         for route in vars(function).get("routes", ()):
             yield dataclasses.replace(route, handler=getattr(owner, name), tag=route.tag or owner.tag)
 

@@ -72,11 +72,7 @@ class Sessions:
         cookie = request.cookies.get(cookie_name(request), "")
         session, now = self._open.get(cookie), boottime()
         sent = request.headers.get(HEADER, "").encode("utf-8", "surrogateescape")
-        if (
-            session is None
-            or now >= session.until
-            or not hmac.compare_digest(sent, session.page_half.encode())
-        ):
+        if session is None or now >= session.until or not hmac.compare_digest(sent, session.page_half.encode()):
             return ""
         self._open[cookie] = session._replace(until=now + SESSION_LIFE)
         return session.authorization

@@ -116,9 +116,7 @@ def decrypted(name: str, data: bytes, identities: Sequence[str]) -> Object:
         plain = decrypt(data, [x25519.Identity.from_str(key) for key in identities])
         content = msgspec.msgpack.decode(gzip.decompress(plain), type=Object)
     except (DecryptError, OSError, EOFError, zlib.error, ValueError) as error:
-        raise Unreadable(
-            "is encrypted to another key" if "matching" in str(error) else "is damaged"
-        ) from None
+        raise Unreadable("is encrypted to another key" if "matching" in str(error) else "is damaged") from None
     if content.version != VERSION:
         raise Unreadable("was written by a later version of collect-node")
     if content.name != name:

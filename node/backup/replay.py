@@ -50,9 +50,7 @@ class Replay:
         days = [day for day in days_of(self._store, mesh) if day <= objects.day_of(self.at_ms)][-2:]
         listed = {name for day in days for name in self._store.names(f"{mesh}/{day}")}
         lengths, latest = _lengths(listed), f"{mesh}/{objects.time_of(self.at_ms)}~"
-        reached = {
-            one for one in sorted(lengths) if one > latest or self._read_series(one, lengths[one], listed)
-        }
+        reached = {one for one in sorted(lengths) if one > latest or self._read_series(one, lengths[one], listed)}
         for series, length in sorted(_lengths(name for _, name in self._peers if name).items()):
             if series not in reached and f"{mesh}/{days[0]}" < series < latest:
                 lost = range(lengths.get(series, 0) + 1, length + 1)

@@ -36,9 +36,7 @@ class BackupStore:
         """List the full names of all objects below a folder."""
         if self._bucket is not None:
             return list(self._bucket.list_tree(folder))
-        return [
-            str(path.relative_to(self._top)) for path in (self._top / folder).rglob("*") if path.is_file()
-        ]
+        return [str(path.relative_to(self._top)) for path in (self._top / folder).rglob("*") if path.is_file()]
 
     def folders(self, folder: str) -> list[str]:
         """List the names of the folders directly in a folder, sorted."""

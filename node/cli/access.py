@@ -35,9 +35,7 @@ def create(
         collect access create deploy --role operator --expires 30d > deploy.token
         collect access create anna --role admin --tenant sales
     """
-    made = call(
-        endpoint, lambda client: client.create_access_token(name, role=role, expires=expires, tenant=tenant)
-    )
+    made = call(endpoint, lambda client: client.create_access_token(name, role=role, expires=expires, tenant=tenant))
     if output == "table":
         print(made.token)
         where = f" of the tenant {made.tenant}" if made.tenant else ""

@@ -40,10 +40,7 @@ def show(alert: Id, /, *, endpoint: Endpoint = DEFAULT) -> None:
     found = {each.id: each for each in call(endpoint, Client.list_alerts)}.get(alert)
     if found is None:
         raise Failure(f"there is no alert {alert!r}; `collect alert list` shows their ids", FAILED)
-    sent = {
-        f"to {name}": f"{last.outcome} {last.error or _time(last.at)}"
-        for name, last in found.deliveries.items()
-    }
+    sent = {f"to {name}": f"{last.outcome} {last.error or _time(last.at)}" for name, last in found.deliveries.items()}
     print(facts(_row(found) | sent))
     for example in found.examples:
         print(clean(f"  {example.name or 'mesh'}: {example.text}"))
@@ -70,9 +67,7 @@ def send(
         severity: A receiver may take only critical alerts.
         tenant: The tenant that it is about. By default the whole mesh.
     """
-    made = call(
-        endpoint, lambda client: client.send_alert(text, severity=severity, tenant=tenant, expires=lasts)
-    )
+    made = call(endpoint, lambda client: client.send_alert(text, severity=severity, tenant=tenant, expires=lasts))
     emit(made, [_row(made)], output)
 
 

@@ -23,9 +23,7 @@ def audit(
     *,
     who: Annotated[str | None, Parameter(help="Only by the token with this name.")] = None,
     operation: Annotated[str | None, Parameter(help='Only this operation, such as "delete_task".')] = None,
-    on: Annotated[
-        str | None, Parameter(help="Only if the path has this part, such as the id of a task.")
-    ] = None,
+    on: Annotated[str | None, Parameter(help="Only if the path has this part, such as the id of a task.")] = None,
     refused: Annotated[Flag, Parameter(help="Only requests refused because of their token or role.")] = False,
     tenant: Annotated[str | None, Parameter(help="Only by the tokens of this tenant.")] = None,
     since: Annotated[str | None, Parameter(help='Not older than this, such as "1d".')] = None,
@@ -61,9 +59,7 @@ def audit(
 async def _read(client: Client, filters: dict[str, Any], limit: int) -> AuditPage:
     """Page back in time. A page may end within a millisecond, so the next page replaces the entries of that instant."""
     found = page = await client.read_audit_log(**filters, limit=min(limit, PAGE))
-    while (
-        len(page.entries) == PAGE and len(found.entries) < limit and page.entries[0].at != page.entries[-1].at
-    ):
+    while len(page.entries) == PAGE and len(found.entries) < limit and page.entries[0].at != page.entries[-1].at:
         until = page.entries[0].at
         page = await client.read_audit_log(**filters, until=until, limit=PAGE)
         later = [entry for entry in found.entries if entry.at > until]
@@ -90,8 +86,7 @@ def _verify(output: Output, endpoint: Endpoint) -> int:
     """Exit code 1: a log was changed. 3: a node did not answer."""
     found = call(endpoint, Client.check_audit_logs)
     rows = [
-        {"node": each.node, "entries": each.entries, "result": "sound" if each.sound else each.reason}
-        for each in found
+        {"node": each.node, "entries": each.entries, "result": "sound" if each.sound else each.reason} for each in found
     ]
     emit(found, rows, output)
     states = {each.sound for each in found}

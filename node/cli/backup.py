@@ -95,9 +95,7 @@ def _print_statuses(backups: list[BackupStatus], output: Output) -> int:
         for backup in backups
     ]
     emit(backups, rows, output)
-    return (
-        FAILED if any(backup.error or (backup.drill and backup.drill.problems) for backup in backups) else OK
-    )
+    return FAILED if any(backup.error or (backup.drill and backup.drill.problems) for backup in backups) else OK
 
 
 def _describe_drill(drill: DrillResult | None) -> str:
@@ -189,9 +187,7 @@ def _identities(file: Path) -> list[str]:
         return identities_in(file.read_text(encoding="utf-8", errors="replace"))
     except (OSError, ValueError) as error:
         why = getattr(error, "strerror", error)
-        raise Failure(
-            f"--identity {file}: {why}; name the file that `collect backup key` wrote", USAGE
-        ) from None
+        raise Failure(f"--identity {file}: {why}; name the file that `collect backup key` wrote", USAGE) from None
 
 
 def _time(text: str | None) -> int:
@@ -207,9 +203,7 @@ def _time(text: str | None) -> int:
             return round(time.timestamp() * 1000)
     except ValueError:
         pass
-    raise Failure(
-        f"--at {text}: give a time with its zone, such as 2026-03-01T12:00:00Z, or an age such as 2h", USAGE
-    )
+    raise Failure(f"--at {text}: give a time with its zone, such as 2026-03-01T12:00:00Z, or an age such as 2h", USAGE)
 
 
 def _read(url: str, mesh: str | None, identities: list[str], at_ms: int) -> "Replay":
@@ -247,9 +241,7 @@ def _mesh(store: "BackupStore", url: str, wanted: str | None) -> str:
     lines = [f"{url} has the backups of these meshes; choose one:"]
     for mesh, days in meshes.items():
         time = min(store.folders(f"{mesh}/{days[0]}"), default="000000")
-        lines.append(
-            clean(f"  --mesh {mesh}  from {days[0]}T{time[:2]}:{time[2:4]}:{time[4:6]}Z to {days[-1]}")
-        )
+        lines.append(clean(f"  --mesh {mesh}  from {days[0]}T{time[:2]}:{time[2:4]}:{time[4:6]}Z to {days[-1]}"))
     raise Failure("\n".join(lines), USAGE)
 
 
@@ -298,18 +290,14 @@ async def _send(
 
     answers, room = [], 256 << 10
     for some in chunk_by_size(found, lambda one: len(one.history.facts) + 2 * room // MAX_HISTORIES, room):
-        answers += await client.import_tasks(
-            ImportRequest([one.history for one in some], plan=plan, resume=resume)
-        )
+        answers += await client.import_tasks(ImportRequest([one.history for one in some], plan=plan, resume=resume))
     return answers
 
 
 def _restore_settings(replay: "Replay", endpoint: Endpoint) -> None:
     async def send_records(client: Client) -> None:
         for kind, (_, records) in replay.shared.items():
-            for changed in await client.restore_settings(
-                SettingsBackup({kind: base64.b64encode(records).decode()})
-            ):
+            for changed in await client.restore_settings(SettingsBackup({kind: base64.b64encode(records).decode()})):
                 print(f"{changed} restored")
 
     call(endpoint, send_records)
@@ -331,10 +319,7 @@ def _tell(
     there = {secret.name for secret in call(endpoint, Client.list_secrets)}
     secrets = ", ".join(sorted({name for one in new for name in one.secrets} - there))
     then = "they continue at once" if resume else "they wait for `collect resume`"
-    ends = {
-        f"node {node}": instant(min(last.until_ms, replay.at_ms))
-        for node, last in sorted(replay.last.items())
-    }
+    ends = {f"node {node}": instant(min(last.until_ms, replay.at_ms)) for node, last in sorted(replay.last.items())}
     lines = {
         "tasks to restore": counts["imported"],
         "such as": ", ".join(one.label for one in new[:5]) or None,

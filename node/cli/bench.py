@@ -67,9 +67,7 @@ def tasks(
     aim = target(endpoint.url, endpoint.token_file, endpoint.context)
     return call(
         endpoint,
-        lambda client: Bench(client, aim, durability, random.Random(seed)).run(
-            tasks, batch, connections, timeout
-        ),
+        lambda client: Bench(client, aim, durability, random.Random(seed)).run(tasks, batch, connections, timeout),
     )
 
 
@@ -91,11 +89,9 @@ class Bench:
         self.ids: list[str] = []
         self.achieved = 2
 
-    async def run(self, total: int, batch: int, connections: int, timeout: float) -> int:  # noqa: ASYNC109
+    async def run(self, total: int, batch: int, connections: int, timeout: float) -> int:
         before = await self.client.get_cluster()
-        bodies = [
-            b"\n".join(map(line, range(start, min(start + batch, total)))) for start in range(0, total, batch)
-        ]
+        bodies = [b"\n".join(map(line, range(start, min(start + batch, total)))) for start in range(0, total, batch)]
         control = ControlLoad(self.client, self.ids, self.chance, ending=True)
         try:
             async with running(control), asyncio.timeout(timeout):

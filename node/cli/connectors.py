@@ -34,9 +34,7 @@ def install(
     name: Name,
     /,
     *,
-    package: Annotated[
-        Many, Parameter(help="What pip installs. By default NAME. Repeat it for several.")
-    ] = (),
+    package: Annotated[Many, Parameter(help="What pip installs. By default NAME. Repeat it for several.")] = (),
     python: Annotated[str | None, Parameter(help="The Python to use, if the package needs another.")] = None,
     config: ConfigFile = None,
     data_dir: DataDir = None,
@@ -137,9 +135,7 @@ def _replace(link: Path, python: str, packages: Sequence[str]) -> None:
     try:
         for command in ([python, "-m", "venv", str(new)], [*pip, *packages]):
             if subprocess.run(command, check=False).returncode:  # noqa: S603 -- the operator's own words
-                raise Failure(
-                    f"{link.name} was not installed: {command[2]} has failed; check --package and --python"
-                )
+                raise Failure(f"{link.name} was not installed: {command[2]} has failed; check --package and --python")
         (new / "link").symlink_to(new.name)
         (new / "link").replace(link)
     finally:

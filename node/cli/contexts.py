@@ -77,9 +77,7 @@ def _url(text: str) -> str:
     url = text if "://" in text else f"http://{text}"
     try:
         parts = urlsplit(url)
-        usable = (
-            parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0 and " " not in url
-        )
+        usable = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0 and " " not in url
     except ValueError:
         usable = False
     if not usable:
@@ -112,9 +110,7 @@ def every(environ: Mapping[str, str] | None = None) -> list[str]:
     path = _path(os.environ if environ is None else environ)
     found = _contexts(path)
     if not found.contexts:
-        raise Failure(
-            f"there are no contexts in {path}; add a table [contexts.NAME] with urls for each mesh", USAGE
-        )
+        raise Failure(f"there are no contexts in {path}; add a table [contexts.NAME] with urls for each mesh", USAGE)
     return sorted(found.contexts, key=lambda name: (name != found.current, name))
 
 

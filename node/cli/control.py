@@ -41,9 +41,7 @@ class Selection:
     tenant: Annotated[
         str | None, Parameter(help="Tasks of this tenant. With names: the tenant that they belong to.")
     ] = None
-    name: Annotated[
-        str | None, Parameter(help="Tasks with this name. * stands for any text, as in 'feed-*'.")
-    ] = None
+    name: Annotated[str | None, Parameter(help="Tasks with this name. * stands for any text, as in 'feed-*'.")] = None
     last_run: Annotated[Ending | None, Parameter(help="Tasks whose last run ended like this.")] = None
     all: Annotated[Flag, Parameter(help="All tasks.")] = False
     yes: Yes = False
@@ -67,9 +65,7 @@ class Request:
     endpoint: Endpoint
 
 
-def pause(
-    *ids: Ids, selection: Selection = NOTHING, output: Output = "table", endpoint: Endpoint = DEFAULT
-) -> int:
+def pause(*ids: Ids, selection: Selection = NOTHING, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
     """Pause tasks. When you resume them, they continue where they stopped.
 
     For example:
@@ -80,9 +76,7 @@ def pause(
     return _act(ids, selection, Request("pause", {}, selection.tenant, output, endpoint))
 
 
-def resume(
-    *ids: Ids, selection: Selection = NOTHING, output: Output = "table", endpoint: Endpoint = DEFAULT
-) -> int:
+def resume(*ids: Ids, selection: Selection = NOTHING, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
     """Resume paused tasks.
 
     For example:
@@ -93,9 +87,7 @@ def resume(
     return _act(ids, selection, Request("resume", {}, selection.tenant, output, endpoint))
 
 
-def cancel(
-    *ids: Ids, selection: Selection = NOTHING, output: Output = "table", endpoint: Endpoint = DEFAULT
-) -> int:
+def cancel(*ids: Ids, selection: Selection = NOTHING, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
     """Cancel tasks for good.
 
     For example:
@@ -205,9 +197,7 @@ def _act(ids: tuple[str, ...], selection: Selection, request: Request) -> int:
             raise Failure("name tasks, or choose them with a filter or --all, but not both", USAGE)
         return _each(ids, request)
     if not selection.filtered:
-        raise Failure(
-            "name at least one task, or choose tasks with --state, --tenant, --name or --all", USAGE
-        )
+        raise Failure("name at least one task, or choose tasks with --state, --tenant, --name or --all", USAGE)
     return _matching(selection, request)
 
 
@@ -262,9 +252,7 @@ def _portions(arguments: dict[str, Any]) -> Iterator[dict[str, Any]]:
 def _matching(selection: Selection, request: Request) -> int:
     """Apply the action to all matching tasks, after a preview and a confirmation."""
     action, endpoint = request.action, request.endpoint
-    filters: dict[str, Any] = {
-        name: getattr(selection, name) for name in ("state", "tenant", "name", "last_run")
-    }
+    filters: dict[str, Any] = {name: getattr(selection, name) for name in ("state", "tenant", "name", "last_run")}
     if not selection.yes:
         page = call(endpoint, lambda client: client.list_tasks(**filters, limit=1000))
         page.items = [task for task in page.items if is_selected(task, action, selection.state)]
@@ -274,9 +262,7 @@ def _matching(selection: Selection, request: Request) -> int:
         print(table([task_line(task) for task in page.items[:PREVIEW]]))
         more = "more than " if page.next else ""
         confirm(f"{action} {more}{len(page.items):,} tasks?")
-    count = call(
-        endpoint, lambda client: client.control_tasks(action, request.arguments, **filters, all=selection.all)
-    )
+    count = call(endpoint, lambda client: client.control_tasks(action, request.arguments, **filters, all=selection.all))
     print(f"{action}: applied to {count:,} tasks")
     return OK
 

@@ -72,16 +72,12 @@ async def _follow(client: Client, node: Node, display: "Bar | Lines") -> Node:
                     f"node {node.name} is not empty: {node.drain.problem}; the drain continues once that is solved"
                 )
         elif monotonic() - last_answer > PATIENCE:
-            raise Failure(
-                f"node {node.name} does not report its progress; the drain continues if it is alive"
-            )
+            raise Failure(f"node {node.name} does not report its progress; the drain continues if it is alive")
         await asyncio.sleep(POLL)
         found = next((one for one in (await client.get_cluster()).nodes if one.id == node.id), None)
         if found is None or found.state not in ("alive", "suspect"):
             state = found.state if found is not None else "gone"
-            raise Failure(
-                f"node {node.name} is {state} and was not empty yet; start it again to continue the drain"
-            )
+            raise Failure(f"node {node.name} is {state} and was not empty yet; start it again to continue the drain")
         if not found.draining and found.drain is None and monotonic() - last_answer > QUIET:
             raise Failure(f"the drain of node {node.name} was cancelled")
         node = found

@@ -45,11 +45,7 @@ def login(*, port: int = 8750, endpoint: Endpoint = DEFAULT) -> None:
             replace_file(file, made.token.encode())
     except OSError as error:
         raise Failure(f"cannot keep the token: {error}; set XDG_STATE_HOME to another folder") from None
-    print(
-        clean(
-            f"signed in as {made.name}: {made.role} of {made.tenant or 'the mesh'}, until {made.expires_at}"
-        )
-    )
+    print(clean(f"signed in as {made.name}: {made.role} of {made.tenant or 'the mesh'}, until {made.expires_at}"))
 
 
 def logout(*, endpoint: Endpoint = DEFAULT) -> None:
@@ -70,12 +66,8 @@ async def _sign_in(client: Client, listener: socket.socket) -> CreatedAccessToke
     show(start.url)
     answer = await _redirected(listener, start.state)
     if "code" not in answer:
-        raise Failure(
-            clean(f"the provider refused: {answer.get('error_description') or answer.get('error')}")
-        )
-    return await client.finish_login(
-        LoginCode(code=answer["code"], verifier=start.verifier, redirect_uri=back)
-    )
+        raise Failure(clean(f"the provider refused: {answer.get('error_description') or answer.get('error')}"))
+    return await client.finish_login(LoginCode(code=answer["code"], verifier=start.verifier, redirect_uri=back))
 
 
 async def _redirected(listener: socket.socket, state: str) -> Mapping[str, str]:

@@ -151,9 +151,7 @@ async def _examine(client: Client) -> list[Diagnosis]:
         health = (await client.get_cluster()).health
     except Unreachable as error:
         tried = (_connect(url, str(error)) for url in error.urls)
-        return [
-            Diagnosis(check="connection", state="problem", what=what, remedy=remedy) for what, remedy in tried
-        ]
+        return [Diagnosis(check="connection", state="problem", what=what, remedy=remedy) for what, remedy in tried]
     mesh = list(map(_diagnose_concern, health.concerns if health else ()))
     mesh = mesh or [Diagnosis(check="mesh", state="good", what="all nodes work")]
     return mesh + await client.diagnose_nodes()

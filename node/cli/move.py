@@ -16,9 +16,7 @@ POLL, STOP_WITHIN = 0.2, 120.0
 """Seconds between checks of a paused task, and seconds that its shards have to stop."""
 
 
-def move(
-    ref: Ref, /, *, to: str, plan: Flag = False, tenant: Tenant = None, endpoint: Endpoint = DEFAULT
-) -> None:
+def move(ref: Ref, /, *, to: str, plan: Flag = False, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> None:
     """Move a task to another mesh, with its runs, cursor, coverage and dead letters. Its records stay in its sink.
 
     If the command is interrupted, repeat it. For example:
@@ -51,9 +49,7 @@ def _move(task: Task, source: Endpoint, target: Endpoint) -> str:
         call(source, lambda client: client.delete_task(task.id))
     except Failure as failure:
         raise Failure(f"{failure}\n  the task may be paused now; repeat the command", failure.code) from None
-    moved = call(
-        target, lambda client: client.control_task(task.id, "resume") if paused else client.get_task(task.id)
-    )
+    moved = call(target, lambda client: client.control_task(task.id, "resume") if paused else client.get_task(task.id))
     return f"moved to {target.context}, {moved.state}"
 
 
@@ -72,13 +68,9 @@ async def _stop(client: Client, task: Task) -> bool:
 
 def _copy(task: Task, source: Endpoint, target: Endpoint, *, plan: bool) -> None:
     history = call(source, lambda client: client.get_task_history(task.id))
-    (answer,) = call(
-        target, lambda client: client.import_tasks(ImportRequest([history], plan=plan, check=True))
-    )
+    (answer,) = call(target, lambda client: client.import_tasks(ImportRequest([history], plan=plan, check=True)))
     if answer.result in ("differs", "refused"):
-        reason = (
-            answer.reason or "it has or had another task of this name; `collect compare` shows what differs"
-        )
+        reason = answer.reason or "it has or had another task of this name; `collect compare` shows what differs"
         raise Failure(clean(f"{target.context} cannot take {task.name or task.id}: {reason}"))
 
 

@@ -65,9 +65,7 @@ def run_setup(flags: Flags, environ: Mapping[str, str]) -> int:
     """
     if flags.init:
         path = flags.config or Path("node.toml")
-        return _write(
-            path, example_text(), f"edit it, then check it with: collect-node --config {path} --check"
-        )
+        return _write(path, example_text(), f"edit it, then check it with: collect-node --config {path} --check")
     if flags.new_key:
         from node.security.keys import new_cluster_key
 
@@ -98,9 +96,7 @@ def _verify(data: Path) -> int:
     except (OSError, Unreadable) as error:
         print(f"{data} cannot be checked: {error}")
         return 1
-    print(
-        *found, "`collect-node --salvage` starts with the intact parts" if found else f"{data}: ok", sep="\n"
-    )
+    print(*found, "`collect-node --salvage` starts with the intact parts" if found else f"{data}: ok", sep="\n")
     return 1 if found else 0
 
 

@@ -59,9 +59,7 @@ def table(rows: Sequence[Mapping[str, Any]], *, colour: bool = False) -> str:
     cells = [[_cell(row[name]) for name in names] for row in rows]
     widths = [max(len(name), *(len(line[i]) for line in cells)) for i, name in enumerate(names)]
     right = [all(isinstance(row[name], int | float | None) for row in rows) for name in names]
-    lines = [
-        "  ".join(_pad(name.upper(), w, r) for name, w, r in zip(names, widths, right, strict=True)).rstrip()
-    ]
+    lines = ["  ".join(_pad(name.upper(), w, r) for name, w, r in zip(names, widths, right, strict=True)).rstrip()]
     for line in cells:
         padded = (_paint(_pad(t, w, r), t, colour) for t, w, r in zip(line, widths, right, strict=True))
         lines.append("  ".join(padded).rstrip())

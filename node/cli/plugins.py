@@ -35,9 +35,7 @@ def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> N
         collect plugins
     """
     found = call(endpoint, Client.list_plugins)
-    rows = [
-        {"kind": p["kind"], "name": p["name"], "version": p["version"], "options": _options(p)} for p in found
-    ]
+    rows = [{"kind": p["kind"], "name": p["name"], "version": p["version"], "options": _options(p)} for p in found]
     emit(found, rows, output)
 
 
@@ -126,9 +124,7 @@ def new(
         for file, text in _files("sink" if sink else "source").items():
             path = folder / file.replace("plugins.starter", package)
             path.parent.mkdir(exist_ok=True)
-            path.write_text(
-                text.replace("plugins.starter", package).replace("starter", name), encoding="utf-8"
-            )
+            path.write_text(text.replace("plugins.starter", package).replace("starter", name), encoding="utf-8")
     except FileExistsError:
         raise Failure(f"{folder} exists already; choose another name, or remove it", USAGE) from None
     except OSError as error:
@@ -140,9 +136,7 @@ def _check(name: str, kind: str) -> None:
     from plugins.registry import Registry
 
     if not NAME.fullmatch(name):
-        raise Failure(
-            f"{name!r} is not a valid name for a plugin; use a-z, 0-9 and -, such as weather-api", USAGE
-        )
+        raise Failure(f"{name!r} is not a valid name for a plugin; use a-z, 0-9 and -, such as weather-api", USAGE)
     if name in Registry.installed().names(kind):
         raise Failure(f"there is a plugin {name!r} already; choose another name", USAGE)
 

@@ -49,9 +49,7 @@ def report(
     *,
     run: Annotated[str | None, Parameter(help="The id of a run. By default the last one.")] = None,
     tenant: Tenant = None,
-    output: Annotated[
-        Literal["table", "json"], Parameter(name=["-o", "--output"], help="Output format.")
-    ] = "table",
+    output: Annotated[Literal["table", "json"], Parameter(name=["-o", "--output"], help="Output format.")] = "table",
     endpoint: Endpoint = DEFAULT,
 ) -> None:
     """Show where the time of a run went, by stage, node and shard, and the errors by cause.
@@ -81,11 +79,7 @@ async def _gather(client: Client, ref: str, wanted: str | None, tenant: str | No
     shards = await client.list_shards(task.id, run=run.id)
     names = {node.id: node.name for node in (await client.get_cluster()).nodes}
     others = [each for each in runs if each.id != run.id]
-    good = [
-        measure_seconds(each.started_at, each.finished_at) or 0.0
-        for each in others
-        if each.state == "succeeded"
-    ]
+    good = [measure_seconds(each.started_at, each.finished_at) or 0.0 for each in others if each.state == "succeeded"]
     errors = causes(each for each in await client.list_errors(task.id) if each.run == run.id)
     earlier = Counter(each.error for each in others if each.error).most_common()
     return Report(

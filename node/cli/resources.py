@@ -59,10 +59,7 @@ def allocate(
                     raise
 
     seconds = call(endpoint, ask).expires_in
-    print(
-        f"{key}: {holder} "
-        + (f"holds a permit for {duration_text(seconds)}" if seconds else "may send one request")
-    )
+    print(f"{key}: {holder} " + (f"holds a permit for {duration_text(seconds)}" if seconds else "may send one request"))
 
 
 def release(key: Key, holder: Holder, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> None:

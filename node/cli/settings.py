@@ -73,9 +73,7 @@ def set_settings(
     Args:
         words: A key and its value, or any number of key=value. Write a list or a table as in TOML or JSON.
     """
-    pairs = (
-        [list(words)] if len(words) == 2 and "=" not in words[0] else [word.split("=", 1) for word in words]
-    )
+    pairs = [list(words)] if len(words) == 2 and "=" not in words[0] else [word.split("=", 1) for word in words]
     if {len(pair) for pair in pairs} != {2}:
         raise Failure("name a key and its value, such as: collect config set limits.concurrency 16", USAGE)
     changes = {key: _value(text) for key, text in pairs}
@@ -107,9 +105,7 @@ def unset(
 
 
 def rollback(
-    revision: Annotated[
-        int, Parameter(help="A revision of `collect config history`. 0 stands for the defaults.")
-    ],
+    revision: Annotated[int, Parameter(help="A revision of `collect config history`. 0 stands for the defaults.")],
     /,
     *,
     plan: Plan = False,
@@ -123,9 +119,7 @@ def rollback(
 
         collect config rollback 41 --plan
     """
-    result = call(
-        endpoint, lambda client: client.roll_back_settings(revision, plan=plan, if_match=if_revision)
-    )
+    result = call(endpoint, lambda client: client.roll_back_settings(revision, plan=plan, if_match=if_revision))
     _print_revision(result, output, plan=plan)
 
 

@@ -223,9 +223,7 @@ def errors(
 def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, yes: bool) -> None:
     task = call(endpoint, lambda client: client.get_task(ref, tenant=tenant))
     if task.dead_letters and not yes:
-        confirm(
-            f"delete the {task.dead_letters:,} dead letters of {ref}? Their records will never be delivered."
-        )
+        confirm(f"delete the {task.dead_letters:,} dead letters of {ref}? Their records will never be delivered.")
     call(endpoint, lambda client: client.discard_dead_letters(task.id))
     print(f"dead letters discarded: {task.dead_letters:,}")
 
@@ -244,9 +242,7 @@ def _print_letters(ref: str, tenant: str | None, output: Output, endpoint: Endpo
                 return letters
 
     letters = call(endpoint, fetch)
-    emit(
-        letters, [msgspec.to_builtins(letter) for letter in letters], "jsonl" if output == "table" else output
-    )
+    emit(letters, [msgspec.to_builtins(letter) for letter in letters], "jsonl" if output == "table" else output)
 
 
 def emit_tasks(tasks: list[Task], output: Output) -> None:

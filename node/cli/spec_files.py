@@ -25,9 +25,7 @@ def read_specs(name: str) -> list[tuple[str, dict[str, Any]]]:
         found = _parse(kind, text)
         tasks = found if isinstance(found, list) else [found]
         if not tasks or not all(isinstance(task, dict) for task in tasks):
-            raise Failure(
-                f"{name}: a task file is a table with a source and a sink, or a list of such tables", USAGE
-            )
+            raise Failure(f"{name}: a task file is a table with a source and a sink, or a list of such tables", USAGE)
         labels = [f"{name}[{i}]" for i in range(len(tasks))] if len(tasks) > 1 else [name]
         return [(label, plain(task)) for label, task in zip(labels, tasks, strict=True)]
     except (ValueError, RecursionError) as error:

@@ -79,9 +79,7 @@ def _change_state(endpoint: Endpoint, before: Coverage, change: Callable[[Client
         copy.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         copy.write_bytes(msgspec.json.encode(before))
     except OSError as error:
-        raise Failure(
-            f"cannot keep a copy of the state: {error}; set XDG_STATE_HOME to another folder"
-        ) from None
+        raise Failure(f"cannot keep a copy of the state: {error}; set XDG_STATE_HOME to another folder") from None
     call(endpoint, change)
     print(f"the previous state is saved in {copy}", file=sys.stderr)
 

@@ -101,9 +101,7 @@ async def _doubled(client: Client, specs: Specs) -> list[str]:
     found = []
     for _, task in (task for label, spec in specs for task in tasks_of(label, spec)):
         sinks = task.get("sink")
-        keyed = [
-            isinstance(s, dict) and s.get("key") for s in (sinks if isinstance(sinks, list) else [sinks])
-        ]
+        keyed = [isinstance(s, dict) and s.get("key") for s in (sinks if isinstance(sinks, list) else [sinks])]
         if task.get("mode") == "range" and not all(keyed) and isinstance(task.get("name"), str):
             found += [task["name"]] if await known(client, task) is not None else []
     return found
@@ -150,9 +148,7 @@ def _bulk(path: Path, durability: int | None, output: Output, endpoint: Endpoint
 
     answer = call(endpoint, work)
     if output == "table":
-        print(
-            f"{answer.accepted:,} accepted, {len(answer.rejected):,} refused, stored on {answer.durability} disks"
-        )
+        print(f"{answer.accepted:,} accepted, {len(answer.rejected):,} refused, stored on {answer.durability} disks")
     else:
         emit(answer, [{"line": i, "id": ref} for i, ref in enumerate(answer.ids, 1)], output)
     refused = [refusal(f"{path} line {line.line}", line.problem) for line in answer.rejected]
@@ -190,14 +186,10 @@ def _show_plans(specs: Specs, output: Output, endpoint: Endpoint, *, force: bool
             print(f"warning: {plan.name or 'the task'}: {clean(warning)}", file=sys.stderr)
     for text in refused:
         print(text, file=sys.stderr)
-    return exit_code(
-        [*refused, *(file for file in files if any(one.does == "refuse" for one in file))], len(specs)
-    )
+    return exit_code([*refused, *(file for file in files if any(one.does == "refuse" for one in file))], len(specs))
 
 
-async def _plans(
-    client: Client, specs: Specs, *, force: bool
-) -> tuple[list[list[SubmitPlan]], list[Failure]]:
+async def _plans(client: Client, specs: Specs, *, force: bool) -> tuple[list[list[SubmitPlan]], list[Failure]]:
     """For each file the plans of its tasks, and the refusals."""
     plans, refused = list[list[SubmitPlan]](), list[Failure]()
     for label, spec in specs:

@@ -13,9 +13,7 @@ from node.cli.failures import FAILED, Failure
 from node.cli.output import emit
 from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
 
-Name = Annotated[
-    str, Parameter(name="node", help="The node: its name, its id, or a unique prefix of the id.")
-]
+Name = Annotated[str, Parameter(name="node", help="The node: its name, its id, or a unique prefix of the id.")]
 
 
 def api(*, endpoint: Endpoint = DEFAULT) -> None:
@@ -70,9 +68,7 @@ def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> No
 
 
 def withdraw(
-    token: Annotated[
-        str, Parameter(name="token", help="The id of the token; `collect token list` shows it.")
-    ],
+    token: Annotated[str, Parameter(name="token", help="The id of the token; `collect token list` shows it.")],
     *,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT,

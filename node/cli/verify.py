@@ -11,9 +11,7 @@ from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
 from node.cli.show import Names, with_names
 
 
-def verify(
-    *, repair: Flag = False, deep: Flag = False, output: Output = "table", endpoint: Endpoint = DEFAULT
-) -> int:
+def verify(*, repair: Flag = False, deep: Flag = False, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
     """Compare the logs, replicas and published files of the whole mesh, and repair differences.
 
     Only sinks that are folders are read. Others, such as S3, SQL and MongoDB, are listed as not checked, and so are
@@ -39,9 +37,7 @@ def verify(
         if rows:
             named = [{column: _named(value, names) for column, value in row.items()} for row in rows]
             emit(findings, named, output)
-        for remedy in sorted(
-            {finding.remedy for finding in findings if finding.remedy and not finding.repaired}
-        ):
+        for remedy in sorted({finding.remedy for finding in findings if finding.remedy and not finding.repaired}):
             print(f"remedy: {remedy}")
         if summary.parts and not deep:
             print("note: only the sizes of published files were compared; --deep checks their content")
@@ -75,8 +71,7 @@ def _row(finding: Finding) -> dict[str, Any]:
     return {
         "kind": finding.kind,
         "node": finding.node or None,
-        "where": " ".join(filter(None, (finding.task, finding.slot and f"slot {finding.slot}", place)))
-        or None,
+        "where": " ".join(filter(None, (finding.task, finding.slot and f"slot {finding.slot}", place))) or None,
         "what": finding.what,
         "repaired": finding.repaired,
     }

@@ -37,9 +37,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     name: Annotated[
         str,
-        about(
-            "Name of this node in lists; by default the host name. Letters, digits and . _ -", "collector-1"
-        ),
+        about("Name of this node in lists; by default the host name. Letters, digits and . _ -", "collector-1"),
         v.text(r"[A-Za-z0-9._-]{1,63}", "1 to 63 letters, digits or . _ -"),
         Flag("--name", "NAME"),
     ] = ""
@@ -217,9 +215,7 @@ class EncryptionConfig(msgspec.Struct, frozen=True, kw_only=True):
         ),
         v.key_source,
     ] = ""
-    old_key: Annotated[
-        str, about("To change the key, name the previous one here for one start."), v.key_source
-    ] = ""
+    old_key: Annotated[str, about("To change the key, name the previous one here for one start."), v.key_source] = ""
     state: Annotated[
         bool,
         about("Also encrypt the log and the archive, which hold specs, cursors and dead letters."),
@@ -228,9 +224,7 @@ class EncryptionConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def files(self) -> list[Path]:
-        return [
-            Path(key.removeprefix("file:")) for key in (self.key, self.old_key) if key.startswith("file:")
-        ]
+        return [Path(key.removeprefix("file:")) for key in (self.key, self.old_key) if key.startswith("file:")]
 
 
 class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -262,9 +256,7 @@ class ResourcesConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     workers: Annotated[
         int,
-        about(
-            "Worker processes; 0 for one per CPU. Each serves one tenant; with more busy tenants, they take turns."
-        ),
+        about("Worker processes; 0 for one per CPU. Each serves one tenant; with more busy tenants, they take turns."),
         v.integer(0, 256),
     ] = 0
     worker_memory: Annotated[
@@ -277,9 +269,7 @@ class ResourcesConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = 0
     concurrency: Annotated[
         int,
-        about(
-            "Shards that run at once on this node, 1 to 10000. More shards need more memory and open files."
-        ),
+        about("Shards that run at once on this node, 1 to 10000. More shards need more memory and open files."),
         v.integer(1, 10_000),
     ] = 64
 
@@ -293,9 +283,7 @@ class RootConfig(msgspec.Struct, frozen=True, kw_only=True):
     path: Annotated[Path, about("The folder.", "/srv/collect"), v.folder]
     shared: Annotated[
         bool,
-        about(
-            "All nodes that declare this root see the same folder (NFS), so its tasks can move between them."
-        ),
+        about("All nodes that declare this root see the same folder (NFS), so its tasks can move between them."),
         v.flag,
     ] = False
 
@@ -349,9 +337,7 @@ class LogConfig(msgspec.Struct, frozen=True, kw_only=True):
     level: Annotated[
         str, about('"debug", "info", "warning" or "error".'), v.choice("debug", "info", "warning", "error")
     ] = "info"
-    format: Annotated[str, about('"text" for people, "json" for programs.'), v.choice("text", "json")] = (
-        "text"
-    )
+    format: Annotated[str, about('"text" for people, "json" for programs.'), v.choice("text", "json")] = "text"
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
@@ -376,17 +362,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 PLAIN_SECTIONS: dict[str, type[msgspec.Struct]] = {
     field.name: field.type for field in msgspec.structs.fields(Config) if isinstance(field.type, type)
 }
-SECTIONS = (
-    PLAIN_SECTIONS | {"roots.*": RootConfig} | {f"stores.{name}": kind for name, kind in STORES.items()}
-)
-KEYS = {
-    f"{section}.{name}": key for section, kind in SECTIONS.items() for name, key in list_keys(kind).items()
-}
+SECTIONS = PLAIN_SECTIONS | {"roots.*": RootConfig} | {f"stores.{name}": kind for name, kind in STORES.items()}
+KEYS = {f"{section}.{name}": key for section, kind in SECTIONS.items() for name, key in list_keys(kind).items()}
 
 
-def load(
-    path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any], *, cwd: Path | None = None
-) -> Config:
+def load(path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any], *, cwd: Path | None = None) -> Config:
     """Return the configuration of this node. Raises ConfigError with every error.
 
     `flags`: "section.key" -> text or list of texts. `path` None: read `node.toml` in the current folder (`cwd`) if

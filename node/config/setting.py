@@ -79,16 +79,12 @@ def _with_numbers(shape: Any, value: Any, pointer: str, problems: Problems) -> A
 
 def _check_policy(policy: TenantPolicy) -> None:
     if "default" in policy.roots:
-        raise ValueError(
-            "roots: 'default' holds the folders of all tenants; declare another root in node.toml"
-        )
+        raise ValueError("roots: 'default' holds the folders of all tenants; declare another root in node.toml")
     for network in policy.networks:
         try:
             ipaddress.ip_network(network)
         except ValueError:
-            raise ValueError(
-                f"networks: {network[:64]!r} is not a network; write it as 10.1.0.0/16"
-            ) from None
+            raise ValueError(f"networks: {network[:64]!r} is not a network; write it as 10.1.0.0/16") from None
 
 
 TENANTS: Setting[TenantPolicy | None] = Setting(

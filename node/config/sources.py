@@ -42,9 +42,7 @@ class ConfigItem(msgspec.Struct, frozen=True, kw_only=True):
     def __str__(self) -> str:
         given = PASSWORD.sub(r"\1***@", self.value) if isinstance(self.value, str) else self.value
         value = f" = {shown(given)}" if given is not None else ""
-        return (
-            f"{self.where}: {self.key}{value} {self.message}" if self.key else f"{self.where}: {self.message}"
-        )
+        return f"{self.where}: {self.key}{value} {self.message}" if self.key else f"{self.where}: {self.message}"
 
 
 class ConfigError(Exception):
@@ -85,9 +83,7 @@ def gather(
     items: list[ConfigItem] = []
     sections = {name.split(".")[0] for name in known}
     written = [*_from_file(path, items, sections), *_from_environ(environ, cwd)]
-    written += [
-        (key, Entry(raw, f"flag {flag.name}", cwd)) for key, raw in flags.items() if (flag := known[key].flag)
-    ]
+    written += [(key, Entry(raw, f"flag {flag.name}", cwd)) for key, raw in flags.items() if (flag := known[key].flag)]
     entries: dict[str, Entry] = {}
     for key, entry in written:
         if _shape(key) in known:
@@ -123,9 +119,7 @@ def _unknown(key: str, known: Sequence[str]) -> str:
     return f"is unknown; {hint}"
 
 
-def _from_file(
-    path: Path | None, items: list[ConfigItem], sections: Container[str]
-) -> list[tuple[str, Entry]]:
+def _from_file(path: Path | None, items: list[ConfigItem], sections: Container[str]) -> list[tuple[str, Entry]]:
     if path is None:
         return []
     try:
@@ -134,9 +128,7 @@ def _from_file(
         if len(data) <= MAX_FILE:
             text = data.decode("utf-8-sig")
             values, lines = _flatten(tomllib.loads(text), sections), _lines(text)
-            return [
-                (key, Entry(raw, _place(path, key, lines), path.absolute().parent)) for key, raw in values
-            ]
+            return [(key, Entry(raw, _place(path, key, lines), path.absolute().parent)) for key, raw in values]
         message = "is larger than 1 MiB, so it is not a configuration file"
     except OSError as error:
         message = f"cannot be read: {error.strerror}"

@@ -37,9 +37,7 @@ def _check_sql_url(url: str) -> None:
     try:
         parse(url)
     except OpenPassword:
-        raise ValueError(
-            "without the parameter password: put it into the file that password_file names"
-        ) from None
+        raise ValueError("without the parameter password: put it into the file that password_file names") from None
     except ValueError as error:
         raise ValueError(f"corrected, because it {error}") from None
 

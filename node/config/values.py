@@ -232,8 +232,7 @@ def labels(raw: Any, base: Path) -> dict[str, str]:
     pairs = dict(part.partition("=")[::2] for part in texts(raw, base)) if isinstance(raw, str) else raw
     word = re.compile(r"[A-Za-z0-9._/-]{1,63}")
     if not isinstance(pairs, dict) or not all(
-        isinstance(value, str) and word.fullmatch(key) and word.fullmatch(value)
-        for key, value in pairs.items()
+        isinstance(value, str) and word.fullmatch(key) and word.fullmatch(value) for key, value in pairs.items()
     ):
         raise ValueError("a table of short texts, letters, digits and . _ / - only")
     return dict(pairs)
@@ -242,13 +241,9 @@ def labels(raw: Any, base: Path) -> dict[str, str]:
 def programs(raw: Any, base: Path) -> dict[str, tuple[str, ...]]:
     """Parse name -> command. A word that begins with ./ or ../ is a path from `base`."""
     if isinstance(raw, str):
-        raw = {
-            name: command.split() for name, _, command in (part.partition("=") for part in texts(raw, base))
-        }
+        raw = {name: command.split() for name, _, command in (part.partition("=") for part in texts(raw, base))}
     if not isinstance(raw, dict) or not all(PROGRAM.fullmatch(name) and _command(raw[name]) for name in raw):
-        raise ValueError(
-            'a table of names with their commands, such as { orders = ["python3", "./orders.py"] }'
-        )
+        raise ValueError('a table of names with their commands, such as { orders = ["python3", "./orders.py"] }')
     return {
         name: tuple(str(base / word) if word.startswith(("./", "../")) else word for word in words)
         for name, words in raw.items()
@@ -256,9 +251,7 @@ def programs(raw: Any, base: Path) -> dict[str, tuple[str, ...]]:
 
 
 def _command(words: Any) -> bool:
-    return (
-        isinstance(words, list) and bool(words) and all(isinstance(w, str) and "\0" not in w for w in words)
-    )
+    return isinstance(words, list) and bool(words) and all(isinstance(w, str) and "\0" not in w for w in words)
 
 
 def path(raw: Any, base: Path) -> Path | None:
@@ -307,9 +300,7 @@ def folder(raw: Any, base: Path) -> Path:
 
 def key_source(raw: Any, base: Path) -> str:
     """Parse `file:PATH`, `credential:NAME` for systemd, or `command:LINE` for a shell. Empty: none."""
-    parse = text(
-        r"((file|command):[^\0]+|credential:[\w.-]+)?", '"file:PATH", "credential:NAME" or "command:LINE"'
-    )
+    parse = text(r"((file|command):[^\0]+|credential:[\w.-]+)?", '"file:PATH", "credential:NAME" or "command:LINE"')
     kind, _, place = parse(raw, base).partition(":")
     return f"file:{path(place, base)}" if kind == "file" else str(raw)
 
@@ -327,9 +318,7 @@ def recipients(raw: Any, base: Path) -> tuple[str, ...]:
     try:
         return tuple(str(x25519.Recipient.from_str(key)) for key in texts(raw, base))
     except (RecipientError, ValueError):
-        raise ValueError(
-            'a list of public keys such as ["age1..."]; `collect backup key` makes one'
-        ) from None
+        raise ValueError('a list of public keys such as ["age1..."]; `collect backup key` makes one') from None
 
 
 def _mode(value: Path, what: str) -> int:

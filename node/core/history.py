@@ -49,19 +49,13 @@ class History:
 
     def count(self) -> int:
         """How many tasks are not deleted."""
-        return self.entry.count - sum(
-            merge.desired(task.commands).deleted for task in self.entry.tasks.values()
-        )
+        return self.entry.count - sum(merge.desired(task.commands).deleted for task in self.entry.tasks.values())
 
     def unfinished(self) -> list[LiveTask]:
         """The tasks that have a run to do, now or by their schedule."""
         entry = self.entry
-        tasks = (
-            self.task(index) for index in entry.present if index in entry.tasks or index not in entry.done
-        )
-        return [
-            task for task in tasks if not task.desired.deleted and (task.scheduled or task.next_request())
-        ]
+        tasks = (self.task(index) for index in entry.present if index in entry.tasks or index not in entry.done)
+        return [task for task in tasks if not task.desired.deleted and (task.scheduled or task.next_request())]
 
     def same_submit(self, other: "History") -> bool:
         """Whether both began with one submit. Otherwise they only share a name."""
@@ -78,8 +72,7 @@ class History:
         for task in self.entry.tasks.values():
             late = [name for name in sorted(task.runs) if is_past(task.summaries, name)]
             task.summaries = tuple(
-                replace(one, through={**one.through, EVERY_WRITER: one.last}, unfinished=late)
-                for one in task.summaries
+                replace(one, through={**one.through, EVERY_WRITER: one.last}, unfinished=late) for one in task.summaries
             )
 
     def runs(self) -> set[tuple[int, str]]:
@@ -92,9 +85,7 @@ class History:
             fact = model.decode(kept.key, kept.value)
             if isinstance(fact, Part):
                 if self.entry.parts[fact.start].key == kept.key:
-                    yield self._fact(
-                        replace(fact, origin=origin, roots=dict(roots)), kind, fact.start, writer
-                    )
+                    yield self._fact(replace(fact, origin=origin, roots=dict(roots)), kind, fact.start, writer)
             elif kind == "w":
                 yield self._fact(fact, kind, place[0], writer, _name(fact))
             elif kind == "o":
@@ -115,9 +106,7 @@ class History:
             for key, fact in build_plan_facts(_without_token(plan), self.id.batch, *place):
                 yield self.id.batch, key, fact
         if running := merge.live_shards(run):
-            yield self._fact(
-                Progress({key: _without_token(live) for key, live in running.items()}), "q", *place
-            )
+            yield self._fact(Progress({key: _without_token(live) for key, live in running.items()}), "q", *place)
         ends = [_without_token(end) for end in run.ended.values()]
         for start in range(0, len(ends), ENDS_IN_A_FACT):
             finished = Finished(ends[start : start + ENDS_IN_A_FACT])

@@ -253,9 +253,7 @@ class Core:
             case messages.Acknowledged(keys):
                 self.executor.acknowledged(keys)
             case messages.PauseAsk(jobs=jobs):
-                self.leases.asked(
-                    sender, message, self.steward.leasing.not_leased_here(sender, jobs), self._now
-                )
+                self.leases.asked(sender, message, self.steward.leasing.not_leased_here(sender, jobs), self._now)
             case messages.PauseTold():
                 self.executor.may_go_on(sender, message, self._now)
             case messages.LeaseAsk() | messages.LeaseTold() | messages.LeaseMaps():

@@ -52,9 +52,7 @@ class ShardReader:
         """State, plan and last known progress of some shards. Sorted by `ORDER` if `by_state`, else as planned."""
         if live := self.live:
             shards = live.shards.within(*ORDER) if by_state else live.shards.values()
-            return [
-                (one.state, one.plan, one.live(live.token)) for one in islice(shards, page.start, page.stop)
-            ]
+            return [(one.state, one.plan, one.live(live.token)) for one in islice(shards, page.start, page.stop)]
         plans, ranks = self._plans, {state: rank for rank, state in enumerate(ORDER)}
         if by_state and len(self.states()) > 1:
             plans = sorted(plans, key=lambda plan: ranks.get(self._state(plan), 0))
@@ -67,9 +65,7 @@ class ShardReader:
             found = ((one.key, one.live(live.token)) for one in live.shards.values() if one.error)
         else:
             found = ((plan.key, self._known(plan)) for plan in self._plans)
-        failing = (
-            (key, known) for key, known in found if known and known.error and known.state != "succeeded"
-        )
+        failing = ((key, known) for key, known in found if known and known.error and known.state != "succeeded")
         return list(islice(failing, MOST_ERRORS))
 
     # ---- from the ledger

@@ -47,8 +47,7 @@ FAILING = "failing"
 
 def records_of(totals: Totals) -> RecordCounts:
     dropped = {
-        f"{reason} ({example})" if example else reason: count
-        for reason, (count, example, _) in totals.drops.items()
+        f"{reason} ({example})" if example else reason: count for reason, (count, example, _) in totals.drops.items()
     }
     return RecordCounts(totals.read, totals.written, totals.skipped, totals.dead, dropped)
 
@@ -122,9 +121,7 @@ class TaskReader:
         if run is None:
             return None
         failing = [
-            s
-            for s in (*run.shards.begun(), run.step)
-            if s.error and s.state in ("pending", "leased", "running")
+            s for s in (*run.shards.begun(), run.step) if s.error and s.state in ("pending", "leased", "running")
         ]
         if failing:
             shard = failing[0]
@@ -263,8 +260,7 @@ class TaskReader:
         if live is not None and not self.desired.paused:
             elapsed = (self.wall_ms - live.started_ms) / 1000
             ends = sorted(
-                seconds_left(whole, elapsed=elapsed, progress=run.progress, by_rate=run.eta_s)
-                for whole in durations
+                seconds_left(whole, elapsed=elapsed, progress=run.progress, by_rate=run.eta_s) for whole in durations
             )
         elif planned:
             ends = [(next_ms - self.wall_ms) / 1000 + whole for whole in durations]
@@ -312,9 +308,7 @@ class TaskReader:
 
     def _pruned(self) -> PrunedRuns | None:
         summary = merge.fullest(self.facts)
-        return (
-            PrunedRuns(summary.states, records_of(summary.totals), summary.totals.bytes) if summary else None
-        )
+        return PrunedRuns(summary.states, records_of(summary.totals), summary.totals.bytes) if summary else None
 
     def _rival_warning(self, ms: int, origin: str) -> str:
         node, what = self.core.ownership.members.get(NodeId(origin)), self.entry.name and "name"
@@ -355,10 +349,7 @@ class TaskReader:
                     position=known.position if known is not None else None,
                     records=records_of(totals),
                     error=(known.error or None) if known is not None else None,
-                    seconds={
-                        stage: ms / 1000
-                        for stage, ms in zip(STAGES, known.spent if known else (), strict=False)
-                    },
+                    seconds={stage: ms / 1000 for stage, ms in zip(STAGES, known.spent if known else (), strict=False)},
                 )
             )
         return found
@@ -439,9 +430,7 @@ def _run_ms(run: Run | None) -> int:
 @functools.lru_cache(maxsize=256)
 def instant(ms: int) -> str:
     """RFC 3339 in UTC, to the millisecond."""
-    return (
-        dt.datetime.fromtimestamp(ms / 1000, dt.UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    )
+    return dt.datetime.fromtimestamp(ms / 1000, dt.UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def time_left(progress: float | None, read: int, rate: float | None) -> float | None:

@@ -61,9 +61,7 @@ def group(
     return groups
 
 
-def submit_facts(
-    submission: Submission, origin: Origin, *, tenant: str, key: str, now_ms: int
-) -> list[FactOf]:
+def submit_facts(submission: Submission, origin: Origin, *, tenant: str, key: str, now_ms: int) -> list[FactOf]:
     """The facts that create the group's tasks."""
     facts: list[FactOf] = []
     start = 0
@@ -107,9 +105,7 @@ def build_command_fact(
     return (batch, model.key_of("w", batch, name_command(command.kind, key, indices), writer), fact)
 
 
-def erase_letters(
-    task: TaskId, facts: TaskFacts, ids: Iterable[str], *, writer: Writer, key: str
-) -> list[FactOf]:
+def erase_letters(task: TaskId, facts: TaskFacts, ids: Iterable[str], *, writer: Writer, key: str) -> list[FactOf]:
     """Return the facts that take these dead letters off the list and delete their records. `key`: a unique word."""
     run = max(facts.runs, default=model.FIRST_RUN)
     return [
@@ -131,10 +127,8 @@ def already_requested(batch: Batch, kind: str, key: str, indices: list[int]) -> 
     return name_command(kind, key, indices) in batch.heard
 
 
-def run_name(
-    kind: str, tenant: str, key: str, *, now_ms: int, revision: int, known: Iterable[str] = ()
-) -> str:
-    """The id of a run that a user starts: a timestamp, the revision of the command, and a hash of the request's key.
+def run_name(kind: str, tenant: str, key: str, *, now_ms: int, revision: int, known: Iterable[str] = ()) -> str:
+    """The id of a run that a user starts: a timestamp, the revision of the wish, and a hash of the request's key.
 
     Run ids sort by age, because sinks let a later run replace an earlier one. So the timestamp is never before that
     of a run in `known`, even if a clock is wrong. For equal timestamps the revision decides.

@@ -37,9 +37,7 @@ _EMPTY = Batch("", [], None, None)
 def is_simple(plugins: JobPlugins, host: PluginHost) -> bool:
     """Whether a job of this shape can do without a pipeline."""
     acknowledges = host.registry.collector(plugins.source).acknowledge is not Source.acknowledge
-    return (
-        len(plugins.spec.sink) == 1 and not plugins.spec.transform and plugins.replayable and not acknowledges
-    )
+    return len(plugins.spec.sink) == 1 and not plugins.spec.transform and plugins.replayable and not acknowledges
 
 
 class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):

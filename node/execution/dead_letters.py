@@ -202,8 +202,6 @@ class ReplaySource(Source):
             elif isinstance(record, dict):
                 yield Batch(self._stream, [record], done, number)
             else:
-                rejected = [
-                    Rejected(record, "is not a JSON object; edit it and replay it again", "not-an-object")
-                ]
+                rejected = [Rejected(record, "is not a JSON object; edit it and replay it again", "not-an-object")]
                 yield Batch(self._stream, [], done, number, rejected=rejected)
             done = number

@@ -155,9 +155,7 @@ class JobRun:
             case "erase":
                 return {"state": "done", "notes": await self._erase()}
             case kind:
-                raise Permanent(
-                    f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind"
-                )
+                raise Permanent(f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind")
 
     async def _warm(self) -> None:
         """Load the plugins for an upcoming run, and let the source prepare. The run reports any error."""
@@ -275,9 +273,7 @@ class JobRun:
         if self.control.stop_reason is not StopReason.TIMEOUT:
             return {"state": "stopped"}
         limit = self.plugins.spec.limits.timeout
-        message = (
-            f"took longer than limits.timeout ({limit:g} s); the next attempt continues from the last commit"
-        )
+        message = f"took longer than limits.timeout ({limit:g} s); the next attempt continues from the last commit"
         return {"state": "failed", "code": "timeout", "error": message}
 
     def _failed(self, error: BaseException) -> dict[str, Any]:

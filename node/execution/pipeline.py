@@ -60,9 +60,7 @@ class Pipeline:
     `done`: the source was read to its end and all sinks have committed.
     """
 
-    def __init__(
-        self, plugins: JobPlugins, host: PluginHost, control: Control, emit: Callable[[Report], None]
-    ) -> None:
+    def __init__(self, plugins: JobPlugins, host: PluginHost, control: Control, emit: Callable[[Report], None]) -> None:
         self._plugins = plugins
         self._host = host
         self._control = control
@@ -104,9 +102,7 @@ class Pipeline:
                 self._dirty, self._bytes = False, 0
                 self._committed_at = self._now()  # otherwise every batch would get its own commit
                 if before == stuck:
-                    raise Retryable(
-                        "a sink reports that its position has moved, but it is unchanged"
-                    ) from None
+                    raise Retryable("a sink reports that its position has moved, but it is unchanged") from None
                 stuck = before
             else:
                 return
@@ -127,11 +123,7 @@ class Pipeline:
         """While the job waits for a slow source, commit in the background and report progress when due."""
         if not self._control.waiting:
             return
-        if (
-            self._dirty
-            and self._background_commit is None
-            and now - self._committed_at >= self._cadence.commit_seconds
-        ):
+        if self._dirty and self._background_commit is None and now - self._committed_at >= self._cadence.commit_seconds:
             self._background_commit = asyncio.get_running_loop().create_task(self._store(last=False))
             self._background_commit.add_done_callback(self._on_background_commit)
         elif self.progress.due(now):
@@ -286,8 +278,7 @@ class Pipeline:
             )
         if not self._fresh and not same(batch.start, self._read_to):
             raise Permanent(
-                f"faulty plugin: a batch starts at {batch.start!r}, "
-                f"but the batch before it ended at {self._read_to!r}",
+                f"faulty plugin: a batch starts at {batch.start!r}, but the batch before it ended at {self._read_to!r}",
                 code="plugin",
             )
         if (batch.records or batch.rejected) and same(batch.end, self._read_to):
@@ -300,9 +291,7 @@ class Pipeline:
         """The transformed batch, and how many records the transforms dropped. Rejected records are not counted."""
         # A second reading finds the same dead letters as the first; do not report them twice.
         letters = (
-            self.progress.letters
-            if self._first
-            else DeadLetters("", allowed=sys.maxsize, keep=True, secrets=set())
+            self.progress.letters if self._first else DeadLetters("", allowed=sys.maxsize, keep=True, secrets=set())
         )
         self._step, dead = "", letters.made
         passed = self._transforms.apply(batch, letters)

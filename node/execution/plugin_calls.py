@@ -148,9 +148,7 @@ class TenantCache(msgspec.Struct, frozen=True):
     async def get(self, kind: str, keys: Sequence[str], *, durable: bool = False) -> dict[str, bytes]:
         return await self._send(ReadCache(self.tenant, kind, durable, list(keys)), durable=durable) or {}
 
-    async def put(
-        self, kind: str, entries: Mapping[str, bytes], *, ttl: float, durable: bool = False
-    ) -> None:
+    async def put(self, kind: str, entries: Mapping[str, bytes], *, ttl: float, durable: bool = False) -> None:
         fitting = [entry for entry in entries.items() if len(entry[1]) <= MAX_CACHE_BYTES]
         for chunk in chunk_by_size(fitting, lambda entry: len(entry[1]), MAX_CACHE_BYTES):
             await self._send(WriteCache(self.tenant, kind, durable, dict(chunk), ttl), durable=durable)

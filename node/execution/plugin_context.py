@@ -126,9 +126,7 @@ class Held:
 
     def require_held(self) -> None:
         if self.lost:
-            raise Retryable(
-                "the lock could not be renewed in time; another holder may have it", code="lock-lost"
-            )
+            raise Retryable("the lock could not be renewed in time; another holder may have it", code="lock-lost")
 
     def prolong(self, until: float) -> None:
         """The lock was renewed until `until`."""

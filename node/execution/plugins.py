@@ -150,9 +150,7 @@ class JobPlugins:
         kind = self._host.registry.collector(self.source)
         context, key = self._context(kind, self.spec.source, _WORDS, self.budget), self.spec.limits.rate_key
         if key and self._host.ask is not None:
-            shared = SharedRate(
-                self._host.ask, rate_name(self.job.tenant, key), self.budget, self.spec.limits.rate
-            )
+            shared = SharedRate(self._host.ask, rate_name(self.job.tenant, key), self.budget, self.spec.limits.rate)
             # The key protects the target. A wait for a connection would count as the latency of the target.
             http = functools.partial(self._host.http, per_host=0) if self._host.http else None
             context = msgspec.structs.replace(context, budget=shared, permit=shared.permit, http=http)
@@ -216,9 +214,7 @@ class JobPlugins:
         except Refused as refused:
             if refused.problem.status == 501:  # the worker of a runner without a ledger
                 return False
-            raise Retryable(
-                f"cannot be stored: {refused}", give_up_after=_LEDGER_PATIENCE, code="ledger"
-            ) from None
+            raise Retryable(f"cannot be stored: {refused}", give_up_after=_LEDGER_PATIENCE, code="ledger") from None
         return True
 
     def request(self) -> CollectRequest:
@@ -236,9 +232,7 @@ class JobPlugins:
             replaced_positions=job.replaced,
         )
 
-    def collect_context(
-        self, source: type[Source], resume: Position, *, structs: bool = False
-    ) -> CollectContext:
+    def collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:
         """Build the argument of `Source.collect`. `structs`: all sinks accept structs in place of dicts."""
         records, size = self._choose_batch_size(source)
         return CollectContext(
@@ -294,9 +288,7 @@ class JobPlugins:
         size = limits.batch_bytes or 1 << 20
         return records, min(size, MAX_TENANT_BATCH_BYTES) if self.spec.isolated else size
 
-    def _options(
-        self, kind: type[Plugin], chosen: Mapping[str, Any], words: frozenset[str]
-    ) -> tuple[Any, SecretHosts]:
+    def _options(self, kind: type[Plugin], chosen: Mapping[str, Any], words: frozenset[str]) -> tuple[Any, SecretHosts]:
         """The options of a plugin, and the secrets in them."""
         given = {key: value for key, value in chosen.items() if key not in words}
         used: dict[str, _Secret] = {}
@@ -308,9 +300,7 @@ class JobPlugins:
             ) from None
         secrets: dict[str, Sequence[str] | None] = {}
         for name, (value, hosts) in used.items():
-            if hosts is not None and (
-                reason := check_recipients(name, hosts, list_recipients(kind, options))
-            ):
+            if hosts is not None and (reason := check_recipients(name, hosts, list_recipients(kind, options))):
                 raise Permanent(f"{reason}; {HOST_REMEDY}", code="secret")
             secrets[value] = secrets.get(value) or hosts
         return options, secrets

@@ -24,9 +24,7 @@ SHOWN = 100
 class Progress:
     """The progress of one attempt at one shard. `emit` receives the reports; times are monotonic seconds."""
 
-    def __init__(
-        self, plugins: JobPlugins, cadence: Cadence, emit: Callable[[Report], None], now: float
-    ) -> None:
+    def __init__(self, plugins: JobPlugins, cadence: Cadence, emit: Callable[[Report], None], now: float) -> None:
         job = plugins.job
         self._job = job
         self._cadence = cadence
@@ -113,9 +111,7 @@ class Progress:
         """Include the batch in the highest value of the incremental field."""
         if (field := self._field) is not None:
             values = (get_field(record, field) for record in batch.records)
-            self._open_high = self._open_high.include_values(
-                values if batch.max_cursor is None else [batch.max_cursor]
-            )
+            self._open_high = self._open_high.include_values(values if batch.max_cursor is None else [batch.max_cursor])
 
     def passed(self, *, written: int, skipped: int) -> None:
         """Count a batch that the sinks have taken."""

@@ -111,9 +111,7 @@ def _backup_in_a_root(config: "Config") -> Path | None:
     if not config.backup.url or "://" in config.backup.url:
         return None
     folder = Path(config.backup.url).resolve()
-    return (
-        folder if any(folder.is_relative_to(root.path.resolve()) for root in config.roots.values()) else None
-    )
+    return folder if any(folder.is_relative_to(root.path.resolve()) for root in config.roots.values()) else None
 
 
 def split(path: str) -> tuple[str, str]:

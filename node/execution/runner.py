@@ -258,9 +258,7 @@ class Runner:
             try:
                 await asyncio.wait_for(self._ended.wait(), CLOSING)
             except TimeoutError:
-                self._host.log(
-                    "jobs did not end in time and were cut off", jobs=len(self._entries), seconds=CLOSING
-                )
+                self._host.log("jobs did not end in time and were cut off", jobs=len(self._entries), seconds=CLOSING)
         if self._timer is not None:
             self._timer.cancel()
         self._loop.cancel()
@@ -302,9 +300,7 @@ class Runner:
             else:
                 timeout = plugins.spec.limits.timeout
                 entry.pooled = True
-                self._pool.submit(
-                    job, timeout=None if timeout is None else timeout + 2 * GRACE, scopes=scopes
-                )
+                self._pool.submit(job, timeout=None if timeout is None else timeout + 2 * GRACE, scopes=scopes)
                 if plugins.spec.schedule is not None:
                     self._pool.keep_warm(job.tenant)
         except Exception as error:  # noqa: BLE001 -- the job fails, the runner continues

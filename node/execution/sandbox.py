@@ -29,9 +29,7 @@ class TenantRules(NetworkRules):
         self._node.check(host, address)
         if (reason := self.refusal(address)) is not None:
             remedy = grant_remedy(self._tenant, "networks", address)
-            raise Permanent(
-                f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network"
-            )
+            raise Permanent(f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network")
 
 
 def roots_for(tenant: str, policy: TenantPolicy, roots: FolderRoots) -> FolderRoots:

@@ -69,9 +69,7 @@ class Secrets:
         have it. Raises Permanent if `name` is not a valid name.
         """
         if not valid_name(name):
-            raise Permanent(
-                f"secret {name!r}: not a valid name; use up to 64 letters, digits, _ . -", code="secret"
-            )
+            raise Permanent(f"secret {name!r}: not a valid name; use up to 64 letters, digits, _ . -", code="secret")
         value = self._environment.get(PREFIX + name)
         if value is None and self.folder is not None:
             value = _read(self.folder / name, name, self.cipher)

@@ -96,9 +96,7 @@ async def short_sample(job: JobPlugins) -> Sample:
     return found
 
 
-async def _read(
-    found: Sample, collector: Source, job: JobPlugins, plans: Sequence[ShardPlan], most: int
-) -> None:
+async def _read(found: Sample, collector: Source, job: JobPlugins, plans: Sequence[ShardPlan], most: int) -> None:
     """Add batches to `found` until it has enough records."""
     transforms, left_out = ShardTransforms(job), Counter[str]()
     await transforms.open()

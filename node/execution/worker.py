@@ -171,9 +171,7 @@ class Link(asyncio.Protocol):
     def _make_host(self, setup: Setup) -> PluginHost:
         rules = NetworkRules(**setup.network)
         module, _, factory = setup.registry.partition(":")
-        roots = FolderRoots(
-            {name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private)
-        )
+        roots = FolderRoots({name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private))
         return PluginHost(
             registry=operator.attrgetter(factory)(importlib.import_module(module))(),
             secrets=Secrets(Path(setup.secrets) if setup.secrets else None, cipher=Cipher(setup.data_keys)),

@@ -69,9 +69,7 @@ Enter = Callable[[OneTimeToken], Awaitable[ClusterKey]]
 """Joins with a one-time token. On return the cluster key is in the data directory."""
 
 
-async def decide(
-    data_dir: Path, given: Given, finder: Finder = find, enter: Enter | None = None
-) -> Start | Refuse:
+async def decide(data_dir: Path, given: Given, finder: Finder = find, enter: Enter | None = None) -> Start | Refuse:
     """Raises BadKey or BadToken for input that cannot be read, and whatever `enter` raises."""
     stored = load_cluster_key(data_dir)
     token = parse_token(given.join) if given.join is not None else None

@@ -99,9 +99,7 @@ async def redeem(
             if informative or failure.reason is JoinReason.UNREACHABLE:
                 failure = error
         except ValueError:
-            failure = JoinFailed(
-                JoinReason.VERSION, f"{address} sent no key that this version can read: upgrade"
-            )
+            failure = JoinFailed(JoinReason.VERSION, f"{address} sent no key that this version can read: upgrade")
         else:
             return JoinAnswer(answer.entry, answer.roster), key
     raise failure
@@ -131,14 +129,10 @@ async def _reachable(address: str, within: float) -> str:
     except BadAddress as error:
         raise JoinFailed(JoinReason.UNREACHABLE, str(error)) from error
     except TimeoutError as error:
-        raise JoinFailed(
-            JoinReason.UNREACHABLE, f"{address} does not answer; does a firewall block it?"
-        ) from error
+        raise JoinFailed(JoinReason.UNREACHABLE, f"{address} does not answer; does a firewall block it?") from error
     except OSError as error:
         text = error.strerror or str(error)
-        raise JoinFailed(
-            JoinReason.UNREACHABLE, f"cannot reach {address}: {text}; is a node running there?"
-        ) from error
+        raise JoinFailed(JoinReason.UNREACHABLE, f"cannot reach {address}: {text}; is a node running there?") from error
     peer = writer.get_extra_info("peername")
     writer.transport.abort()
     return join(peer[0], peer[1])
@@ -180,9 +174,7 @@ async def _reply(client: SyncSocket, monitor: SyncSocket, address: str, deadline
                     "mesh's key was rotated; get a new token from a member of the mesh that you want to join",
                 ) from None
         await asyncio.sleep(POLL)
-    raise JoinFailed(
-        JoinReason.NO_ANSWER, f"{address} accepts connections but is not a collect-node join port"
-    )
+    raise JoinFailed(JoinReason.NO_ANSWER, f"{address} accepts connections but is not a collect-node join port")
 
 
 def _failed(monitor: SyncSocket) -> bool:
@@ -239,11 +231,7 @@ class Introductions:
         key = addresses[0]
         room = len(self._guesses) < MAX_GUESSES if guess else len(self._tasks) < MAX_AT_ONCE
         busy = key in self._tasks or not room
-        if (
-            busy
-            or not self._ourselves.isdisjoint(addresses)
-            or not self._backoff.ready(key, time.monotonic())
-        ):
+        if busy or not self._ourselves.isdisjoint(addresses) or not self._backoff.ready(key, time.monotonic()):
             return
         task = asyncio.ensure_future(self._try(addresses, guess=guess))
         self._tasks[key] = task

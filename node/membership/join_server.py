@@ -214,9 +214,7 @@ class JoinServer:
             return Refusal(JoinReason.REFUSED, "the hello names another key than its connection uses")
         proof = self._records.ring.current.proof(public_key)
         if not hello.join_token and not hmac.compare_digest(hello.proof, proof):
-            return Refusal(
-                JoinReason.WRONG_KEY, "the hello does not prove that its sender has the key of this mesh"
-            )
+            return Refusal(JoinReason.WRONG_KEY, "the hello does not prove that its sender has the key of this mesh")
         return self._unrevoked(hello)
 
     def _unrevoked(self, hello: Hello) -> Hello | Refusal:

@@ -99,9 +99,7 @@ class Browser:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _changed(
-        self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
-    ) -> None:
+    def _changed(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
         """zeroconf calls this on the loop, with keyword arguments."""
         del service_type, zeroconf
         if state_change is ServiceStateChange.Removed:
@@ -140,9 +138,7 @@ class Browser:
 
 def read(properties: dict[bytes, bytes | None]) -> Found:
     """Parse the TXT record of a node. Raises BadAddress, UnicodeDecodeError."""
-    mesh, region, address = (
-        (properties.get(key) or b"")[:MAX_TEXT].decode() for key in (b"mesh", b"region", b"join")
-    )
+    mesh, region, address = ((properties.get(key) or b"")[:MAX_TEXT].decode() for key in (b"mesh", b"region", b"join"))
     _, port = split(address)
     if not port:
         raise BadAddress(f"{address!r} has no port")
@@ -152,9 +148,7 @@ def read(properties: dict[bytes, bytes | None]) -> Found:
 class Mdns:
     """Advertises this node and proposes others of its mesh. Without multicast it logs a warning and ends."""
 
-    def __init__(
-        self, node: NodeId, me: Found, *, service: str = SERVICE, known: Known = lambda _: False
-    ) -> None:
+    def __init__(self, node: NodeId, me: Found, *, service: str = SERVICE, known: Known = lambda _: False) -> None:
         self._service = service
         self._known = known
         self._name = f"{node}.{service}"

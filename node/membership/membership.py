@@ -214,9 +214,7 @@ class Membership:
             if self._pulse.still(boottime()):
                 log.error("the main loop hangs; the node gives up its slots")
                 meta = driver.members[self._identity.keys.id].meta
-                driver.handle(
-                    SetMeta(msgspec.structs.replace(meta, ready=False, reason="its main loop hangs"))
-                )
+                driver.handle(SetMeta(msgspec.structs.replace(meta, ready=False, reason="its main loop hangs")))
 
     def _tell(self, effect: Changed | Conflict) -> None:
         assert self._main is not None

@@ -49,9 +49,7 @@ class IsolationCheck:
     warns only if the others refuse its key.
     """
 
-    def __init__(
-        self, began: float, *, names: Sequence[str], asked: Sequence[str], address: str = ""
-    ) -> None:
+    def __init__(self, began: float, *, names: Sequence[str], asked: Sequence[str], address: str = "") -> None:
         self._names, self._asked, self._address = names, asked, address
         self._since = began if names or asked else None
         self._met = self._refused = False
@@ -85,9 +83,7 @@ class IsolationCheck:
         elif self._met or self._since is None or now - self._since < ALONE_AFTER:
             self.warning = None
         else:
-            warning = (
-                _unreached(welcomed, self._address) if welcomed else _unmet(self._names, self._asked, why)
-            )
+            warning = _unreached(welcomed, self._address) if welcomed else _unmet(self._names, self._asked, why)
             self._warn(warning, anew=self.warning is None)
         self._refused = not others and bool(refusing)
 

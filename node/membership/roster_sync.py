@@ -331,9 +331,7 @@ class Spread:
     def _ask(self) -> None:
         self._asking = None
         self._missing = {
-            node: rounds - 1
-            for node, rounds in self._missing.items()
-            if rounds and self._roster.entry(node) is None
+            node: rounds - 1 for node, rounds in self._missing.items() if rounds and self._roster.entry(node) is None
         }
         if self._missing:
             self._offer_to(ASK_FANOUT)

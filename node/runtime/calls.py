@@ -48,7 +48,7 @@ class Rpc:
         self._handlers = handlers
         self._serving.set()
 
-    async def call(self, to: NodeId, call: Call[T], *, timeout: float) -> T:  # noqa: ASYNC109
+    async def call(self, to: NodeId, call: Call[T], *, timeout: float) -> T:
         """Return the node's answer. This node answers itself directly. Raises NoAnswer, or the node's Refused."""
         answer: T
         if to == self.me:
@@ -77,7 +77,7 @@ class Rpc:
         asked = sorted(nodes)
         return dict(zip(asked, await asyncio.gather(*map(ask, asked)), strict=True))
 
-    async def _exchange(self, to: NodeId, call: Call[Any], timeout: float) -> Any:  # noqa: ASYNC109
+    async def _exchange(self, to: NodeId, call: Call[Any], timeout: float) -> Any:
         """Send a call to another node, and return its answer as plain values."""
         self._next += 1
         number = self._next
@@ -118,9 +118,7 @@ class Rpc:
         await self._serving.wait()
         try:
             handler = self._find_handler(message.operation)
-            answer = Answer(
-                message.id, True, await handler.answer(decode_call(handler.call_type, message.arguments))
-            )
+            answer = Answer(message.id, True, await handler.answer(decode_call(handler.call_type, message.arguments)))
         except Refused as refused:
             answer = Answer(message.id, False, refused.to_wire())
         except Exception as error:

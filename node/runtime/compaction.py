@@ -110,9 +110,7 @@ class Compactor:
                 for _ in self.round():
                     await asyncio.sleep(0)
             except Rotten as error:  # the rest is due again in a second
-                log.error(
-                    "the archive is damaged", path=self.batches.archive.path, error=str(error), remedy=REMEDY
-                )
+                log.error("the archive is damaged", path=self.batches.archive.path, error=str(error), remedy=REMEDY)
             except OSError as error:
                 log.error("the archive cannot be read now", error=str(error))
 
@@ -163,11 +161,7 @@ class Compactor:
         ledger = self.core.replicator.ledgers[slot]
         now_ms = self.core.table.wall_ms
         horizon = now_ms - int(self.pace.settled * 1000)
-        ended = {
-            name: end
-            for name in list(ledger.batches)
-            if (end := batch_end(self.core, slot, name)) is not None
-        }
+        ended = {name: end for name in list(ledger.batches) if (end := batch_end(self.core, slot, name)) is not None}
         early = [end.ended_ms - horizon for end in ended.values() if end.ended_ms > horizon]
         self._early.pop(slot, None)
         if early:

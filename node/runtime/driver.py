@@ -96,9 +96,7 @@ class CoreDriver:
         except (BadBase, Rotten) as error:
             raise Unreadable(f"{data / 'archive.sqlite'} is damaged ({error}); {REMEDY}") from None
         for behind in self.behind():
-            log.error(
-                "envelopes wait for one that is missing here; a replica may have it", **behind._asdict()
-            )
+            log.error("envelopes wait for one that is missing here; a replica may have it", **behind._asdict())
 
     def start(self, jobs: Jobs) -> None:
         self._loop = asyncio.get_running_loop()

@@ -109,9 +109,7 @@ class SlotTransfer:
         self._serial += 1
         serial = self._serial
         rows = ((name, self._batches.get(slot, name)) for name in names)
-        intact = (
-            (name, encoded(row)) for name, row in rows if row is not None
-        )  # a damaged row is being repaired
+        intact = ((name, encoded(row)) for name, row in rows if row is not None)  # a damaged row is being repaired
         for portion in chunk_by_size(intact, lambda row: len(row[1]), PIECE):
             yield messages.Archived(slot, serial, portion)
         for at in range(0, len(data), PIECE):
@@ -167,9 +165,7 @@ class SlotTransfer:
             raise bases.BadBase(f"base of slot {base.slot} under {slot}")
         ledger = self._core.replicator.ledger(slot)
         alive = [name for name in base.archived if name in ledger.batches]
-        rows = {
-            name: unpacked(row.data) for name in alive if (row := self._batches.get(slot, name)) is not None
-        }
+        rows = {name: unpacked(row.data) for name in alive if (row := self._batches.get(slot, name)) is not None}
         self._core.replicator.adopt(base, rows)
         self._compactor.stage(slot, ledger)
         self._compactor.changed(slot)

@@ -187,13 +187,9 @@ class NodeHealth:
             self.root_errors = self.root_errors | {name: cause}
             return ""
         if previous and root_id != previous:
-            log.warning(
-                "a shared root has a new id; check that the share is mounted", root=name, folder=str(folder)
-            )
+            log.warning("a shared root has a new id; check that the share is mounted", root=name, folder=str(folder))
         if root_id not in (previous, UNMARKED):
-            with contextlib.suppress(
-                OSError
-            ):  # a full disk must not stop the node; the next start tries again
+            with contextlib.suppress(OSError):  # a full disk must not stop the node; the next start tries again
                 replace_file(copy, root_id.encode())
         return root_id
 
@@ -202,9 +198,7 @@ class NodeHealth:
         for name in list(self.root_errors):
             if root_id := await asyncio.to_thread(self._identify_shared_root, name):
                 self.roots = self.roots | {name: (True, root_id)}
-                self.root_errors = {
-                    other: cause for other, cause in self.root_errors.items() if other != name
-                }
+                self.root_errors = {other: cause for other, cause in self.root_errors.items() if other != name}
                 log.info("this node can use a root again", root=name)
 
     # ---- what it reports
@@ -224,9 +218,7 @@ class NodeHealth:
             collects="collect" in node.roles,
             region=node.region,
             zone=node.zone,
-            holds=sorted(
-                {region_of(at) for at, ledger in self._core.replicator.ledgers.items() if ledger.heads}
-            ),
+            holds=sorted({region_of(at) for at, ledger in self._core.replicator.ledgers.items() if ledger.heads}),
             bindings=self._secrets.bindings(),
             root_errors=self.root_errors,
         )
@@ -368,9 +360,7 @@ class NodeHealth:
         if obstacle is not None:
             name = self._config.node.name
             remedy = "free some space, or ask another node"
-            raise refuse(
-                507, "disk-full", f"node {name} takes nothing new: {obstacle}; {remedy}", retry_after=5.0
-            )
+            raise refuse(507, "disk-full", f"node {name} takes nothing new: {obstacle}; {remedy}", retry_after=5.0)
 
 
 @functools.lru_cache(maxsize=1)
@@ -394,9 +384,7 @@ class StopConditions:
             others = sorted(self._core.ownership.live() - {self._core.me})
             apart = strangers(self._core.ownership.members[node].meta for node in others)
             if apart:
-                self._fail(
-                    f"no common protocol with the mesh: {apart[0]}; first use a version that speaks both"
-                )
+                self._fail(f"no common protocol with the mesh: {apart[0]}; first use a version that speaks both")
         return self.failure is not None
 
     def conflict(self, conflict: Conflict) -> None:
@@ -404,9 +392,7 @@ class StopConditions:
         if conflict.id == self._core.me and conflict.boot > self._core.boot:
             self._on_boot_reused(conflict.boot)
         else:
-            log.error(
-                "one node key is used twice; each node needs its own data directory", conflict=repr(conflict)
-            )
+            log.error("one node key is used twice; each node needs its own data directory", conflict=repr(conflict))
 
     def _on_boot_reused(self, used: Boot) -> None:
         """Stop before anything more is written under a boot number that was already used."""

@@ -27,9 +27,7 @@ class Locks:
         """Take the lock. Repeating a request with the same `key` succeeds again, perhaps with a larger token.
         Raises Refused 409 while another holder has the lock, and 503 without a majority.
         """
-        return self._held(
-            tenant, name, await self._ask("take", tenant, name, (0, key, 0), ttl, holder), holder
-        )
+        return self._held(tenant, name, await self._ask("take", tenant, name, (0, key, 0), ttl, holder), holder)
 
     async def renew(self, tenant: str, name: str, *, token: int, holder: str, ttl: float) -> Lock:
         """Hold the lock for `ttl` seconds from now. Raises Refused 409 if it is no longer held under this token."""
@@ -67,9 +65,7 @@ class Locks:
         if isinstance(call, AcquireLock):
             return await self.acquire(call.tenant, call.name, holder=call.holder, ttl=call.ttl, key=call.key)
         if isinstance(call, RenewLock):
-            return await self.renew(
-                call.tenant, call.name, token=call.token, holder=call.holder, ttl=call.ttl
-            )
+            return await self.renew(call.tenant, call.name, token=call.token, holder=call.holder, ttl=call.ttl)
         return await self.release(call.tenant, call.name, token=call.token)
 
     async def _whole(self, tenant: str, name: str, token: int) -> tuple[LeaseToken, str]:
@@ -81,9 +77,7 @@ class Locks:
             raise self._lost(name, token, result)
         return result.grant, result.note
 
-    async def _ask(
-        self, kind: str, tenant: str, name: str, token: LeaseToken, ttl: float, holder: str
-    ) -> Result:
+    async def _ask(self, kind: str, tenant: str, name: str, token: LeaseToken, ttl: float, holder: str) -> Result:
         found: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         slot = slot_of(named_digest(tenant, name), self._core.config.slots)
 
@@ -127,20 +121,14 @@ class Locks:
         return refuse(409, "locked", detail, errors=[item], retry_after=max(1.0, min(result.left, 5.0)))
 
     def _lost(self, name: str, token: int, result: Result) -> Refused:
-        now = (
-            f"{result.note or 'another'} holds it under token {result.grant[0]}"
-            if result.grant
-            else "it is free"
-        )
+        now = f"{result.note or 'another'} holds it under token {result.grant[0]}" if result.grant else "it is free"
         detail = f"lock {name} is not held under token {token} any more: {now}; stop what relied on it"
         return refuse(409, "lock-lost", detail)
 
     def _nobody(self, result: Result) -> Refused:
         """No majority of the voters answered, or this node cannot ask yet."""
         if not result.ready:
-            detail = (
-                "this node has not heard from every other node yet, which it needs before it deals with locks"
-            )
+            detail = "this node has not heard from every other node yet, which it needs before it deals with locks"
         else:
             members = self._core.ownership.members
             names = [members[node].meta.name if node in members else node for node in result.silent]

@@ -38,9 +38,7 @@ class Excess(NamedTuple):
 def over_quota(excess: Excess) -> Refused:
     tenant, quota, limit, _, until = excess
     remedy = f"an admin of the mesh raises it with `collect tenant set {tenant} {quota}=NUMBER`"
-    item = ProblemItem(
-        pointer="/tenant", message="is at its quota", value=quota, allowed=limit, remedy=remedy
-    )
+    item = ProblemItem(pointer="/tenant", message="is at its quota", value=quota, allowed=limit, remedy=remedy)
     return Refused(
         problem(429, "quota", str(excess), errors=[item]),
         retry_after=None if isinstance(until, str) else until,

@@ -128,9 +128,7 @@ class MeshSettings:
         self.refresh()
         oldest = self.applied[-HISTORY].number if len(self.applied) > HISTORY else 0
         if not oldest <= number <= self.revision:
-            raise refuse(
-                404, "not-found", f"there is no revision {number}; choose from {oldest} to {self.revision}"
-            )
+            raise refuse(404, "not-found", f"there is no revision {number}; choose from {oldest} to {self.revision}")
         then = counting((each for each in self.applied if each.number <= number and not each.until_ms), 0)
         return {
             key: msgspec.json.decode(then[key].edits[key].value) if key in then else None
@@ -179,7 +177,5 @@ class MeshSettings:
             if revision.edits:
                 await keep(self._membership, lambda enrollment: enrollment.share(self._revisions, revision))
                 self.refresh()
-                log.info(
-                    "settings were changed", revision=revision.number, keys=list(revision.edits), who=who
-                )
+                log.info("settings were changed", revision=revision.number, keys=list(revision.edits), who=who)
             return revision

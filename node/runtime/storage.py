@@ -235,9 +235,7 @@ class Places:
 
     def slots_in(self, file: int) -> list[int]:
         """The slots that have an envelope in this file."""
-        return sorted(
-            {slot for (slot, _), places in list(self._found.items()) if any(p >> 40 == file for p in places)}
-        )
+        return sorted({slot for (slot, _), places in list(self._found.items()) if any(p >> 40 == file for p in places)})
 
     def trim(self, slot: int, floors: Mapping[Writer, int]) -> None:
         """Forget the places up to the floors, which are now compacted."""

@@ -103,9 +103,7 @@ class AccessTokens(Commons[AccessTokenRecord]):
     def unheard(self) -> list[AccessTokenRecord]:
         """The records whose latest use here should be sent to the other members."""
         held = [(record, at) for key, at in self.uses.items() if (record := self.get(key)) is not None]
-        return [
-            msgspec.structs.replace(record, used=at) for record, at in held if at >= record.used + USE_STEP
-        ]
+        return [msgspec.structs.replace(record, used=at) for record, at in held if at >= record.used + USE_STEP]
 
 
 def new_token() -> str:

@@ -59,15 +59,11 @@ class DataKeys:
         try:
             return msgspec.msgpack.decode(plain, type=_Stored), new
         except ValueError:
-            raise CannotStart(
-                f"{self._path} is damaged; put a copy back, or use a new data directory"
-            ) from None
+            raise CannotStart(f"{self._path} is damaged; put a copy back, or use a new data directory") from None
 
     def _by_old_key(self, data: bytes, config: EncryptionConfig) -> bytes:
         try:
-            return Cipher([read_key("encryption.old_key", config.old_key)] if config.old_key else []).decrypt(
-                data
-            )
+            return Cipher([read_key("encryption.old_key", config.old_key)] if config.old_key else []).decrypt(data)
         except Undecryptable as error:
             raise CannotStart(
                 f"{self._path} cannot be opened: {error}. Name the key that this node used last in encryption.key; "

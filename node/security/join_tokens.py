@@ -107,9 +107,7 @@ def parse_token(text: str) -> JoinToken | OneTimeToken:
             return _one_time(tuple(addresses), secret, *more)
         return JoinToken(tuple(addresses), unpack_cluster_key(secret))
     except (ValueError, TypeError, AttributeError, RecursionError, msgspec.MsgspecError, BadAddress) as error:
-        raise BadToken(
-            "the join token cannot be read: it was made by another version of collect-node"
-        ) from error
+        raise BadToken("the join token cannot be read: it was made by another version of collect-node") from error
 
 
 def _one_time(addresses: tuple[str, ...], secret: bytes, key: bytes, mesh: bytes, *_: Any) -> OneTimeToken:
@@ -240,9 +238,7 @@ class JoinTokens(Commons[JoinTokenRecord]):
         BadRoster if there are too many.
         """
         secret = secrets.token_bytes(SECRET_LENGTH)
-        join_token = JoinTokenRecord(
-            verifier=verifier_of(secret), expires=int(now + life), uses=uses, issuer=issuer
-        )
+        join_token = JoinTokenRecord(verifier=verifier_of(secret), expires=int(now + life), uses=uses, issuer=issuer)
         self.add(join_token, now)
         return join_token, secret
 
@@ -256,9 +252,7 @@ class JoinTokens(Commons[JoinTokenRecord]):
             )
         obstacle = join_token.obstacle(node, now)
         if obstacle is not None:
-            raise JoinTokenRefused(
-                f"the join token {join_token.id} {obstacle}; make another with `collect token join`"
-            )
+            raise JoinTokenRefused(f"the join token {join_token.id} {obstacle}; make another with `collect token join`")
         used = msgspec.structs.replace(join_token, used=((node, int(now * 1000)),))
         self.join([used], now)
         return self._held[join_token.verifier]

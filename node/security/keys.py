@@ -79,17 +79,13 @@ class ClusterKey:
 
     def rotated(self) -> "ClusterKey":
         """The next generation of this mesh's key, with a new random secret."""
-        return ClusterKey(
-            secrets.token_bytes(SECRET_LENGTH), self.generation + 1, bytes.fromhex(self.mesh_id)
-        )
+        return ClusterKey(secrets.token_bytes(SECRET_LENGTH), self.generation + 1, bytes.fromhex(self.mesh_id))
 
     def replaces(self, other: "ClusterKey") -> bool:
         """Whether this is the later of two keys of one mesh. After two rotations at once,
         the larger secret is later.
         """
-        return self.mesh_id == other.mesh_id and (
-            (self.generation, self.secret) > (other.generation, other.secret)
-        )
+        return self.mesh_id == other.mesh_id and ((self.generation, self.secret) > (other.generation, other.secret))
 
     def packed(self) -> bytes:
         """32 bytes for a first key, 44 for a rotated one."""

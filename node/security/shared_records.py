@@ -74,8 +74,7 @@ class Commons(Generic[R]):
                 made.merge(records, now)
             except (msgspec.MsgspecError, RecursionError, BadRoster) as error:
                 raise BadRoster(
-                    f"{path} is damaged ({error}): remove it, and the node fetches the {cls.about} "
-                    "from other members"
+                    f"{path} is damaged ({error}): remove it, and the node fetches the {cls.about} from other members"
                 ) from error
         return made
 

@@ -89,9 +89,7 @@ class EnrollmentService(Service):
         """Withdraw a one-time token, so that it admits no more nodes. Nodes that joined with it stay."""
         record = await keep(self.host.membership, lambda enrollment: enrollment.withdraw(token))
         if record is None:
-            raise refuse(
-                404, "not-found", f"there is no join token {token!r}; `collect token list` names them"
-            )
+            raise refuse(404, "not-found", f"there is no join token {token!r}; `collect token list` names them")
         log.info("a join token was withdrawn", token=token)
         return _describe_token(record)
 

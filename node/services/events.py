@@ -246,9 +246,7 @@ async def _forward_events(
     following: asyncio.Future[Any] = asyncio.ensure_future(anext(source, END))
     try:
         while not stop.done():
-            await asyncio.wait(
-                {following, stop}, timeout=HEARTBEAT_INTERVAL, return_when=asyncio.FIRST_COMPLETED
-            )
+            await asyncio.wait({following, stop}, timeout=HEARTBEAT_INTERVAL, return_when=asyncio.FIRST_COMPLETED)
             if following.done():
                 item = following.result()
                 if item is END:

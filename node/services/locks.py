@@ -47,9 +47,7 @@ class LockService(Service):
     tag = "locks"
 
     @put("/v1/locks/{name}", role="operator", scope="tenant", problems=(409, 503))
-    async def hold_lock(
-        self, name: LockName, tenant: OwningTenant, key: IdempotencyKey, body: LockBody
-    ) -> Reply[Lock]:
+    async def hold_lock(self, name: LockName, tenant: OwningTenant, key: IdempotencyKey, body: LockBody) -> Reply[Lock]:
         """Take a named lock, or renew it.
 
         Without `token`, take the lock: 200 with its token, or 409 with the holder. With `token`, renew it: 409 if it is

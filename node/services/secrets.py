@@ -73,9 +73,7 @@ def _check_name(name: Annotated[str, _NAME], caller: Caller) -> str:
         allowed = "1 to 64 letters, digits, _ . -, not ending in .hosts or __HOSTS"
         raise bad_parameter("name", "is not a valid name for a secret", value=name[:64], allowed=allowed)
     if caller.tenant is not None and not owns_secret(caller.tenant, name):
-        raise refuse(
-            403, "tenant", f"the secrets of your tenant begin with its name: write {caller.tenant}.{name}"
-        )
+        raise refuse(403, "tenant", f"the secrets of your tenant begin with its name: write {caller.tenant}.{name}")
     return name
 
 
@@ -129,18 +127,14 @@ class SecretService(Service):
         """Delete a secret on all live nodes."""
         outcomes = await self.host.collect_outcomes(DeleteSecret(name), within=TIMEOUT)
         if all(outcome is False for _, outcome in outcomes):
-            raise refuse(
-                404, "not-found", f"no live node has the secret {name!r}; `collect secrets list` names them"
-            )
+            raise refuse(404, "not-found", f"no live node has the secret {name!r}; `collect secrets list` names them")
         return self._summarize_change(name, outcomes)
 
     def _summarize_change(self, name: str, outcomes: list[tuple[str, bool | Exception]]) -> SecretChange:
         """Report dead nodes as failed too. They keep their old secrets, even after they return."""
         failed = {node: str(outcome) for node, outcome in outcomes if isinstance(outcome, Exception)}
         failed |= dict.fromkeys(self.host.list_dead_nodes(), "it is dead; repeat the command when it is back")
-        return SecretChange(
-            name=name, nodes=[node for node, outcome in outcomes if outcome is True], failed=failed
-        )
+        return SecretChange(name=name, nodes=[node for node, outcome in outcomes if outcome is True], failed=failed)
 
     @handles
     async def _store_here(self, call: StoreSecret) -> bool:
@@ -160,9 +154,7 @@ class SecretService(Service):
     def _guard_change(self, name: str) -> Iterator[None]:
         """Refuse a change that cannot last, and tell the other nodes of it before the caller gets its answer."""
         if (variable := self.host.secrets.variable(name)) is not None:
-            raise refuse(
-                409, "environment", f"the environment variable {variable} sets it there; change that"
-            )
+            raise refuse(409, "environment", f"the environment variable {variable} sets it there; change that")
         try:
             yield
         except OSError as error:

@@ -75,9 +75,7 @@ class Precedent(msgspec.Struct, frozen=True):
 
     def check(self, text: bytes) -> Checked | None:
         """None if this JSON text needs the full check. Paths, programs and secrets always do."""
-        if (found := self.shape.source_of(text)) is None or (
-            self.usage and list(found[1].find_ignored(self.usage))
-        ):
+        if (found := self.shape.source_of(text)) is None or (self.usage and list(found[1].find_ignored(self.usage))):
             return None
         source, hints = found[0], self.hints
         if self.shape.has_renames:
@@ -115,9 +113,7 @@ class SpecChecker:
         if not spec.isolated:
             return self._plugins
         if spec.tenant not in self._isolated:
-            context = context_for(
-                spec.tenant, self._tenants.get(spec.tenant, TenantPolicy()), self._plugins.context
-            )
+            context = context_for(spec.tenant, self._tenants.get(spec.tenant, TenantPolicy()), self._plugins.context)
             self._isolated[spec.tenant] = PluginChecker(self._plugins.registry, context)
         return self._isolated[spec.tenant]
 
@@ -153,9 +149,7 @@ class SpecChecker:
     def _precedent(self, text: bytes, checked: Checked) -> Precedent | None:
         collector = self._plugins.registry.collector(checked.spec.source["plugin"])
         names_more = (
-            collector.list_paths is not Source.list_paths
-            or b'"secret"' in checked.data
-            or b'"program"' in checked.data
+            collector.list_paths is not Source.list_paths or b'"secret"' in checked.data or b'"program"' in checked.data
         )
         if checked.name is not None or names_more:
             return None
@@ -235,9 +229,7 @@ class SpecChecker:
         _encode_within_limit(spec, problems)  # the size bounds the effort of checking the options
         self._check_plugins(spec, problems, single=single)
         problems.raise_any()
-        return Checked(
-            _encode_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints)
-        )
+        return Checked(_encode_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints))
 
     def _check_plugins(self, spec: TaskSpec, problems: Problems, *, single: bool) -> None:
         placed, plugins = spec.placement != PlacementSpec(), self.plugins_for(spec)
@@ -269,9 +261,7 @@ class SpecChecker:
         plugins, usage = self.plugins_for(spec), describe_usage(spec)
         found = [
             (
-                plugins.check(
-                    "transform", table, f"/transform/{index}", problems, placed=placed, usage=usage
-                ),
+                plugins.check("transform", table, f"/transform/{index}", problems, placed=placed, usage=usage),
                 table,
             )
             for index, table in enumerate(spec.transform)
@@ -289,9 +279,7 @@ def _encode_within_limit(spec: TaskSpec, problems: Problems) -> bytes:
         message = "the task has text that is not Unicode, or a number with thousands of digits"
         raise InvalidSpec([*problems.items, ProblemItem(pointer="", message=message)]) from None
     if len(data) > MAX_BYTES:
-        problems.add(
-            "", f"the task has {len(data)} bytes; the limit is {MAX_BYTES}", remedy="shorten its options"
-        )
+        problems.add("", f"the task has {len(data)} bytes; the limit is {MAX_BYTES}", remedy="shorten its options")
         problems.raise_any()
     return data
 
@@ -333,11 +321,7 @@ def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: Problem
             "has no meaning for this source: each run continues where the last one ended",
             remedy="remove [incremental]",
         )
-    if (
-        spec.mode == "incremental"
-        and spec.incremental is None
-        and not (continues or (source or Source).tracks_changes)
-    ):
+    if spec.mode == "incremental" and spec.incremental is None and not (continues or (source or Source).tracks_changes):
         require_section("incremental", problems)
 
 

@@ -147,9 +147,7 @@ class Effective(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def current(self) -> TaskSpec:
         """The spec as it is now."""
-        return msgspec.structs.replace(
-            self.spec, priority=self.priority, limits=self.limits, retry=self.retry
-        )
+        return msgspec.structs.replace(self.spec, priority=self.priority, limits=self.limits, retry=self.retry)
 
 
 def effective(original: bytes, desired: Desired) -> Effective:

@@ -112,9 +112,7 @@ class PluginChecker:
             problems.hints += [spelling.format_hint(pointer) for spelling in old_spellings[:MAX_HINTS]]
         return plugin
 
-    def check_source(
-        self, table: Any, usage: PluginUsage, problems: Problems, *, placed: bool
-    ) -> type[Source] | None:
+    def check_source(self, table: Any, usage: PluginUsage, problems: Problems, *, placed: bool) -> type[Source] | None:
         """Like `check`, and also check that the source supports this mode."""
         plugin = self.check("source", table, "/source", problems, placed=placed, usage=usage)
         if plugin is None or not issubclass(plugin, Source):
@@ -195,17 +193,13 @@ class PluginChecker:
                     remedy=f"store it on the nodes: collect secrets set {name} --host HOST",
                 )
         for name, allowed in self.context.bindings:
-            reason = (
-                check_recipients(name, allowed, list_recipients(plugin, options)) if name in used else None
-            )
+            reason = check_recipients(name, allowed, list_recipients(plugin, options)) if name in used else None
             if reason is not None:
                 problems.add(pointer, reason, allowed=sorted(allowed), remedy=HOST_REMEDY)
 
     def _check_program(self, name: str | None, pointer: str, problems: Problems) -> None:
         if name is not None and self.context.tenant:
-            problems.add(
-                pointer, "an isolated tenant cannot run programs", value=name, remedy="use another plugin"
-            )
+            problems.add(pointer, "an isolated tenant cannot run programs", value=name, remedy="use another plugin")
         elif name is not None and name not in self.context.programs:
             problems.add(
                 pointer,
@@ -329,18 +323,14 @@ def _report(problem: OptionProblem, pointer: str, problems: Problems) -> None:
     )
 
 
-def _check_sink_keys(
-    plugin: type[Plugin], table: PluginTable, pointer: str, problems: Problems, *, full: bool
-) -> None:
+def _check_sink_keys(plugin: type[Plugin], table: PluginTable, pointer: str, problems: Problems, *, full: bool) -> None:
     """Check `key` and `mode` of a sink.
 
     The mode is stored unless it is append. For a full run, an explicit append is stored too, because without a mode the
     run replaces the previous one.
     """
     key, modes = table.get("key"), plugin.modes
-    if key is not None and not (
-        isinstance(key, list) and all(isinstance(name, str) and name for name in key)
-    ):
+    if key is not None and not (isinstance(key, list) and all(isinstance(name, str) and name for name in key)):
         problems.add(f"{pointer}/key", "must be a list of field names", remedy='key = ["id"]')
         return
     mode = table.get("mode")

@@ -71,9 +71,7 @@ class Problems:
     ) -> None:
         if not self.full:
             self.items.append(
-                ProblemItem(
-                    pointer=pointer, message=message, value=shown(value), allowed=allowed, remedy=remedy
-                )
+                ProblemItem(pointer=pointer, message=message, value=shown(value), allowed=allowed, remedy=remedy)
             )
 
     def unknown(self, pointer: str, what: str, word: str, words: Iterable[str]) -> None:

@@ -43,17 +43,9 @@ def _check_ignored(spec: TaskSpec, problems: Problems) -> None:
     if spec.schedule is None and not problems.has_error_at("/schedule"):
         for name in ("timezone", "overlap", "catch_up"):
             if getattr(spec, name) != _DEFAULTS[name] and not problems.has_error_at(f"/{name}"):
-                problems.add(
-                    f"/{name}", "has no effect without a schedule", remedy=f"add a schedule, or remove {name}"
-                )
-    elif (
-        (spec.schedule or "").startswith(EVERY)
-        and spec.timezone != "UTC"
-        and not problems.has_error_at("/timezone")
-    ):
-        problems.add(
-            "/timezone", "has no effect on an interval", remedy='remove it, or use cron, such as "0 6 * * *"'
-        )
+                problems.add(f"/{name}", "has no effect without a schedule", remedy=f"add a schedule, or remove {name}")
+    elif (spec.schedule or "").startswith(EVERY) and spec.timezone != "UTC" and not problems.has_error_at("/timezone"):
+        problems.add("/timezone", "has no effect on an interval", remedy='remove it, or use cron, such as "0 6 * * *"')
     if not spec.errors.dead_letters and spec.errors.max not in (0, _DEFAULTS["errors"].max):
         problems.add(
             "/errors/max",
@@ -101,9 +93,7 @@ def _check_schedule(spec: TaskSpec, problems: Problems) -> None:
         _parse(check_schedule, spec.schedule, "/schedule", problems)
     _parse(zone, spec.timezone, "/timezone", problems)
     if spec.spread and spec.schedule is None:
-        problems.add(
-            "/spread", "has no meaning without a schedule", remedy="add a schedule, or remove spread"
-        )
+        problems.add("/spread", "has no meaning without a schedule", remedy="add a schedule, or remove spread")
     elif spec.spread and spec.spread > MAX_INTERVAL:
         problems.add("/spread", "is too long", value=spec.spread, allowed="at most 366d")
 
@@ -114,16 +104,12 @@ def _check_mode(spec: TaskSpec, problems: Problems) -> None:
     for mode in ("incremental", "range"):
         present = getattr(spec, mode) is not None
         if spec.mode != mode and present and not problems.has_error_at("/mode"):
-            problems.add(
-                "/" + mode, f'[{mode}] has no meaning in mode "{spec.mode}"', remedy=f'set mode = "{mode}"'
-            )
+            problems.add("/" + mode, f'[{mode}] has no meaning in mode "{spec.mode}"', remedy=f'set mode = "{mode}"')
 
 
 def require_section(mode: str, problems: Problems) -> None:
     if not problems.has_error_at("/" + mode):
-        problems.add(
-            "/" + mode, f'mode "{mode}" needs the table [{mode}]', remedy=f"add [{mode}] with its field"
-        )
+        problems.add("/" + mode, f'mode "{mode}" needs the table [{mode}]', remedy=f"add [{mode}] with its field")
 
 
 def _check_range(spec: TaskSpec, problems: Problems) -> None:

@@ -90,9 +90,7 @@ def _number(value: float, form: str) -> float:
 AMOUNTS = {
     "rate": rate,
     "batch_bytes": size,
-    **dict.fromkeys(
-        ("timeout", "delay", "max_delay", "lag", "expires", "ttl", "deadline", "spread"), duration
-    ),
+    **dict.fromkeys(("timeout", "delay", "max_delay", "lag", "expires", "ttl", "deadline", "spread"), duration),
 }
 
 

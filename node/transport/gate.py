@@ -32,13 +32,9 @@ def require_library(version: tuple[int, int, int] | None = None, *, curve: bool 
     major, minor, patch = version or zmq.zmq_version_info()
     if (major, minor, patch) < LEAST_LIBZMQ:
         least = ".".join(map(str, LEAST_LIBZMQ))
-        raise Unguarded(
-            f"libzmq is {major}.{minor}.{patch}, at least {least} is needed: install pyzmq from its wheel"
-        )
+        raise Unguarded(f"libzmq is {major}.{minor}.{patch}, at least {least} is needed: install pyzmq from its wheel")
     if not (zmq.has("curve") if curve is None else curve):
-        raise Unguarded(
-            "libzmq was built without CURVE, so nothing could be encrypted: install pyzmq's wheel"
-        )
+        raise Unguarded("libzmq was built without CURVE, so nothing could be encrypted: install pyzmq's wheel")
 
 
 class ZapHandler:

@@ -20,9 +20,7 @@ class AirbyteOptions(CatalogOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         if any(name.startswith("__injected") for name in self.config):
-            raise InvalidOption(
-                "config", "must not inject a manifest or code", remedy="name a file in manifest"
-            )
+            raise InvalidOption("config", "must not inject a manifest or code", remedy="name a file in manifest")
 
 
 class AirbyteSource(CatalogSource):
@@ -66,9 +64,7 @@ class AirbyteSource(CatalogSource):
         files = {f"{flag}.json": value for flag, value in {"config": self.options.config, **inputs}.items()}
         if self.options.manifest:
             files["manifest-path.yaml"] = self._manifest()
-        return Call(
-            [command, *(word for name in files for word in (f"--{name.partition('.')[0]}", name))], files
-        )
+        return Call([command, *(word for name in files for word in (f"--{name.partition('.')[0]}", name))], files)
 
     def _manifest(self) -> bytes:
         tree, path = self.context.roots.open_tree(self.options.manifest)

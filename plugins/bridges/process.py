@@ -46,9 +46,7 @@ class ProgramOptions(PluginOptions, kw_only=True):
         dict[str, AnySecret],
         about("The settings of the program.", {"user": "reader", "password": {"secret": "SHOP_DB"}}),
     ] = {}
-    timeout: Annotated[
-        float, about("End the program if it prints nothing for this many seconds.", 600, gt=0)
-    ] = 3600.0
+    timeout: Annotated[float, about("End the program if it prints nothing for this many seconds.", 600, gt=0)] = 3600.0
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -110,9 +108,7 @@ class Process:
                 rest.clear()
             rest += begun
             if len(rest) > LONGEST_LINE:
-                raise Permanent(
-                    f"{self.name} prints a line of more than {LONGEST_LINE >> 20} MiB", code="program"
-                )
+                raise Permanent(f"{self.name} prints a line of more than {LONGEST_LINE >> 20} MiB", code="program")
             yield lines
             if len(chunk) < CHUNK // 32:
                 await asyncio.sleep(0.02)  # a slow program should not cause a batch for each line

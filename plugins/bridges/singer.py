@@ -43,9 +43,7 @@ class TapOptions(CatalogOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.catalog == "none" and (self.streams or self.metadata):
-            raise InvalidOption(
-                "catalog", "is none, so no streams can be chosen", remedy="remove streams and metadata"
-            )
+            raise InvalidOption("catalog", "is none, so no streams can be chosen", remedy="remove streams and metadata")
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.catalog == "none" and self.catalog_ttl:
@@ -187,9 +185,7 @@ class TargetSink(ProgramSink):
 
     def head(self) -> Iterator[Record]:
         for stream, fields in self._types.items():
-            inferred = {
-                name: _schema(types, self._kinds[stream].get(name, "")) for name, types in fields.items()
-            }
+            inferred = {name: _schema(types, self._kinds[stream].get(name, "")) for name, types in fields.items()}
             schema = {"type": "object", "properties": inferred | self.context.options.properties}
             yield {"type": "SCHEMA", "stream": stream, "schema": schema, "key_properties": self.shard.key}
 

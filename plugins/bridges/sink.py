@@ -25,9 +25,7 @@ PART = b"{part}"
 class ProgramSinkOptions(ProgramOptions, kw_only=True):
     appends: Annotated[
         bool,
-        about(
-            "The program keeps the records from its earlier starts. If not, `config` must use `{part}`.", True
-        ),
+        about("The program keeps the records from its earlier starts. If not, `config` must use `{part}`.", True),
     ] = False
 
     def __post_init__(self) -> None:

@@ -169,9 +169,7 @@ class ProgramSource(Source):
         call = await self.call(from_json(state))
         async with Process(self.context, call) as process:
             async for lines in process.lines():
-                for batch in batcher.cut(
-                    self.understand(read(line), process) for line in lines if line.strip()
-                ):
+                for batch in batcher.cut(self.understand(read(line), process) for line in lines if line.strip()):
                     yield batch
                 if batcher.differs:
                     return
@@ -234,9 +232,7 @@ class CatalogSource(ProgramSource):
             except (LookupError, TypeError, ValueError):
                 entries = []
         if not entries:
-            raise Permanent(
-                f"{process.name} lists no streams; check plugin, program and config", code="program"
-            )
+            raise Permanent(f"{process.name} lists no streams; check plugin, program and config", code="program")
         if ttl:
             await self.context.cache.put("catalog", {self._key(call): to_json(entries)}, ttl=ttl)
         return entries

@@ -59,24 +59,18 @@ class Rule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     ]
     retry_after: Annotated[
         float | str | None,
-        about(
-            "Seconds to wait, or the path to a delay or a retry time in the response.", 5, "header:X-Retry-In"
-        ),
+        about("Seconds to wait, or the path to a delay or a retry time in the response.", 5, "header:X-Retry-In"),
         formerly("after"),
     ] = None
 
     def __post_init__(self) -> None:
         if self.status is None and self.when is None:
-            raise InvalidOption(
-                "status", "is missing", remedy="say which answers are meant, with status, when or both"
-            )
+            raise InvalidOption("status", "is missing", remedy="say which answers are meant, with status, when or both")
         for name, path in (("when", self.when), ("retry_after", self.retry_after)):
             check_path(name, path)
 
     def fits(self, answer: Answer) -> bool:
-        return self.status in (None, answer.status) and (
-            self.when is None or is_true(Selector(self.when).find(answer))
-        )
+        return self.status in (None, answer.status) and (self.when is None or is_true(Selector(self.when).find(answer)))
 
 
 def check_path(field: str, path: Any) -> None:
@@ -98,9 +92,7 @@ def judge(answer: Answer, rules: Sequence[Rule], now: float) -> Literal["accept"
     if action in ("accept", "ignore"):
         return action
     after = None if rule is None else rule.retry_after
-    raise refusal(
-        answer, action, _delay(answer, after, now) if action == "wait" or after is not None else None
-    )
+    raise refusal(answer, action, _delay(answer, after, now) if action == "wait" or after is not None else None)
 
 
 def refusal(answer: Answer, action: Action, after: float | None = None) -> CollectError:
@@ -130,9 +122,7 @@ def _delay(answer: Answer, after: float | str | None, now: float) -> float | Non
     """Seconds to wait; None if neither the rule nor the answer says."""
     if isinstance(after, float):
         return after
-    return seconds_until(
-        _first(answer.headers, _RESET) if after is None else Selector(after).find(answer), now
-    )
+    return seconds_until(_first(answer.headers, _RESET) if after is None else Selector(after).find(answer), now)
 
 
 def seconds_until(value: Any, now: float) -> float | None:

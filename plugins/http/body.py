@@ -136,9 +136,7 @@ def _csv(text: str) -> list[list[str]]:
     header = text[: text.find("\n") + 1 or None]
     delimiter = max(_DELIMITERS, key=header.count)
     try:
-        return [
-            row for row in csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, strict=True) if row
-        ]
+        return [row for row in csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, strict=True) if row]
     except csv.Error as error:
         raise Unreadable(f"not CSV ({error})") from None
 

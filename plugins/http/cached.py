@@ -26,19 +26,13 @@ class _Stored(msgspec.Struct, array_like=True):
 
 def validators(headers: Mapping[str, str]) -> dict[str, str]:
     """The headers of a request that asks whether the answer with these headers has changed."""
-    found = {
-        ask: value
-        for name, ask in _CONDITIONS.items()
-        if (value := headers.get(name)) and value.isprintable()
-    }
+    found = {ask: value for name, ask in _CONDITIONS.items() if (value := headers.get(name)) and value.isprintable()}
     if found and headers.get("Last-Modified") == headers.get("Date"):
         found.pop("If-Modified-Since", None)  # it may change again within the same second
     return found
 
 
-async def ask(
-    context: PluginContext, request: Request, send: Callable[[Request], Awaitable[Answer]]
-) -> Answer:
+async def ask(context: PluginContext, request: Request, send: Callable[[Request], Awaitable[Answer]]) -> Answer:
     """The answer from the cache if it is young enough, or if the server confirms it. Otherwise the server's answer."""
     key = _key(request)
     if not (found := await context.cache.get("answer", [key])):
@@ -71,9 +65,7 @@ async def keep(context: PluginContext, answer: Answer) -> None:
     if seconds is None or answer.cached or answer.status != 200:
         return
     if ttl := max(seconds, VALIDATORS_KEPT if validators(answer.headers) else 0):
-        headers = [
-            (str(name), value) for name, value in answer.headers.items() if (name + value).isprintable()
-        ]
+        headers = [(str(name), value) for name, value in answer.headers.items() if (name + value).isprintable()]
         stored = _Stored(context.clock(), str(answer.url), headers, answer.body, answer.charset)
         await context.cache.put("answer", {_key(answer.request): msgspec.msgpack.encode(stored)}, ttl=ttl)
 

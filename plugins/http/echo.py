@@ -30,9 +30,7 @@ class EchoFilter:
         self._context = context
         self._alerted = False
         self.bound = frozenset(
-            value
-            for value, hosts in context.secrets.items()
-            if hosts is not None and len(value) >= MIN_LENGTH_IN_DATA
+            value for value, hosts in context.secrets.items() if hosts is not None and len(value) >= MIN_LENGTH_IN_DATA
         )
 
     async def mask_answer(
@@ -51,9 +49,7 @@ class EchoFilter:
             values = frozenset(value for value in values if len(value) >= MIN_LENGTH_IN_DATA)
             body = await self.mask_data(answer.body, values)
         else:
-            values = frozenset(
-                value for value in (*self._context.secrets, *tokens) if len(value) >= MIN_LENGTH
-            )
+            values = frozenset(value for value in (*self._context.secrets, *tokens) if len(value) >= MIN_LENGTH)
             body = _mask_body(answer.body, values)
         if not values:
             return answer

@@ -80,9 +80,7 @@ class Pages:
             if answer.status != 404 and not (later and answer.status in BEYOND):
                 raise
             rule = f'response_actions = [{{status = {answer.status}, action = "ignore"}}]'
-            raise Permanent(
-                f"{error}; if this means that there are no records, set {rule}", code=error.code
-            ) from None
+            raise Permanent(f"{error}; if this means that there are no records, set {rule}", code=error.code) from None
 
     def _request(self, state: State, values: Values, grant: Grant | None) -> Request:
         endpoint, options = self._endpoint, self._options

@@ -93,9 +93,7 @@ class Answer:
     def format(self) -> Format:
         if self.request.format != "auto":
             return self.request.format
-        return detect(
-            self.body, self.headers.get("Content-Type", "").partition(";")[0].lower(), self.url.path
-        )
+        return detect(self.body, self.headers.get("Content-Type", "").partition(";")[0].lower(), self.url.path)
 
     @functools.cached_property
     def _read(self) -> tuple[Any, str | None]:
@@ -112,9 +110,7 @@ class Answer:
     @property
     def words(self) -> str:
         """The answer in an error message, with the API's own words."""
-        return ": ".join(
-            filter(None, [f"{self.request}", f"{self.status} {self.reason}".rstrip(), self.excerpt])
-        )
+        return ": ".join(filter(None, [f"{self.request}", f"{self.status} {self.reason}".rstrip(), self.excerpt]))
 
 
 def limit_size(request: Request, context: PluginContext) -> Request:
@@ -156,9 +152,7 @@ async def _follow(session: "aiohttp.ClientSession", request: Request, secrets: S
         following = _redirected(request, *answer)
         _check_bindings(request, following.url, secrets)
         request = following
-    raise Permanent(
-        f"{request}: more than {MAX_REDIRECTS} redirects; set url to the final address", code="redirects"
-    )
+    raise Permanent(f"{request}: more than {MAX_REDIRECTS} redirects; set url to the final address", code="redirects")
 
 
 async def _once(session: "aiohttp.ClientSession", request: Request) -> Answer | tuple[int, URL]:
@@ -224,9 +218,7 @@ def links(headers: Sequence[str], base: URL) -> dict[str, URL]:
     """
     found: dict[str, URL] = {}
     for target, parameters in _LINK.findall(",".join(headers)):
-        named = {
-            name.lower(): quoted or plain for name, quoted, plain in reversed(_PARAMETER.findall(parameters))
-        }
+        named = {name.lower(): quoted or plain for name, quoted, plain in reversed(_PARAMETER.findall(parameters))}
         for rel in named.get("rel", "").lower().split():
             with contextlib.suppress(ValueError):
                 found.setdefault(rel, base.join(URL(target)))
@@ -269,9 +261,7 @@ def _redirected(request: Request, status: int, target: URL) -> Request:
             code="redirects",
         )
     if request.method != "GET" and status not in (307, 308):
-        raise Permanent(
-            f"{shown} would turn {request.method} into GET; set url to the final address", code="redirects"
-        )
+        raise Permanent(f"{shown} would turn {request.method} into GET; set url to the final address", code="redirects")
     if same_origin(request.url, target):
         return msgspec.structs.replace(request, url=target)
     if request.body is not None:

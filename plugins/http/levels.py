@@ -159,9 +159,7 @@ class Levels:
     def _chosen(self, depth: int, record: Any, values: Values) -> dict[str, Any]:
         """The values that a level takes from one parent record."""
         return {
-            name: values.get(name[7:])
-            if name.startswith("parent.parent")
-            else Selector(name[7:]).search(record)
+            name: values.get(name[7:]) if name.startswith("parent.parent") else Selector(name[7:]).search(record)
             for name in self._needs[depth]
         }
 
@@ -175,9 +173,7 @@ class _Circle:
 
     def check(self, state: State) -> None:
         if state == self._kept:
-            raise Permanent(
-                f"the pages form a circle: {state} was already read; check the option next", code="paging"
-            )
+            raise Permanent(f"the pages form a circle: {state} was already read; check the option next", code="paging")
         self._steps += 1
         if self._steps == self._limit:
             self._kept, self._steps, self._limit = state, 0, 2 * self._limit

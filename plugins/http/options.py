@@ -43,9 +43,7 @@ class Endpoint(PluginOptions, kw_only=True):
     method: Annotated[Literal["GET", "POST", "PUT"], about("The HTTP method.", "POST")] = "GET"
     params: Annotated[
         dict[str, AnySecret],
-        about(
-            "Query parameters. A list repeats the parameter.", {"state": ["open", "new"], "page": "{page}"}
-        ),
+        about("Query parameters. A list repeats the parameter.", {"state": ["open", "new"], "page": "{page}"}),
     ] = {}
     headers: Annotated[dict[str, MaybeSecret], about("Headers.", {"X-Team": "data"})] = {}
     body: Annotated[AnySecret, about("The body, sent as JSON.", {"filter": {"state": "open"}})] = None
@@ -201,9 +199,7 @@ class HttpOptions(Endpoint, kw_only=True):
             yield report_ignored("has_more", 'with next = "", which reads one page', "remove next")
         for index, rule in enumerate(endpoint.response_actions):
             if rule.retry_after is not None and rule.action not in ("wait", "retry"):
-                yield report_ignored(
-                    f"response_actions/{index}/retry_after", f'with action = "{rule.action}"'
-                )
+                yield report_ignored(f"response_actions/{index}/retry_after", f'with action = "{rule.action}"')
         for field in ("url", "params", "headers", "body", "add_fields"):
             template = getattr(endpoint, field, None)
             yield from find_ignored_formats(field, template)
@@ -257,11 +253,7 @@ def find_ignored_formats(field: str, template: Any) -> Iterator[OptionProblem]:
 
 def origin(template: str) -> URL | None:
     """Scheme, host and port of a URL with placeholders; None if a response names them."""
-    return (
-        None
-        if template.startswith("{parent")
-        else URL("/".join(template.partition("?")[0].split("/", 3)[:3]))
-    )
+    return None if template.startswith("{parent") else URL("/".join(template.partition("?")[0].split("/", 3)[:3]))
 
 
 def check_url(template: str) -> None:
@@ -274,6 +266,4 @@ def check_url(template: str) -> None:
     if url is not None and (url.scheme not in ("http", "https") or not url.host or "{" in url.host):
         raise InvalidOption("url", "is not an http or https URL", allowed="http://… or https://…")
     if url is not None and (url.user is not None or url.password is not None):
-        raise InvalidOption(
-            "url", "contains a user name or password", remedy='use auth = {type = "basic", …}'
-        )
+        raise InvalidOption("url", "contains a user name or password", remedy='use auth = {type = "basic", …}')

@@ -63,9 +63,7 @@ class Paging:
     def __init__(self, endpoint: Endpoint) -> None:
         used = endpoint.places
         self.kind = next((kind for kind in PAGING if kind in used), "url")
-        self._first = (
-            int(used.get(self.kind) or self.kind == "page") if self.kind in ("page", "offset") else 0
-        )
+        self._first = int(used.get(self.kind) or self.kind == "page") if self.kind in ("page", "offset") else 0
         if endpoint.next == "":
             self.kind = "once"
         self._next = Selector(endpoint.next) if endpoint.next else None
@@ -127,9 +125,7 @@ class Paging:
         size = 1 if self.kind == "offset" or not state else state.get("full")
         passed = state.get(self.kind, self._first) - min(self._first, 1)
         signs = _signs(answer, "", None if size is None else passed * size)
-        sign = next(
-            (f"{path} = {value}" for path, value in signs if value is True or _is_total(path, value)), None
-        )
+        sign = next((f"{path} = {value}" for path, value in signs if value is True or _is_total(path, value)), None)
         if self._more is not None:
             sign = self._read_own_flag(answer)
         if sign is not None:
@@ -148,9 +144,7 @@ class Paging:
             found = next((value for _, value in signs if _is_url(value)), None)
         flags = {value for _, value in signs if isinstance(value, bool)}
         promised = self._more is not None or flags == {True}
-        following = (
-            {"cursor": found} if self.kind == "cursor" or not found else {"url": _moved(str(found), answer)}
-        )
+        following = {"cursor": found} if self.kind == "cursor" or not found else {"url": _moved(str(found), answer)}
         if not found or following.items() <= state.items():
             if not state or (promised and (count or not found)):
                 self._check_whole(answer, signs, first=not state)
@@ -170,9 +164,7 @@ class Paging:
     def _read_own_flag(self, answer: Answer) -> str | None:
         """The option `has_more` as a sign, if it names a flag of the API. An expression is only a guess."""
         more = self._more
-        return (
-            f"{more.path} = True" if more is not None and more.plain and more.find(answer) is True else None
-        )
+        return f"{more.path} = True" if more is not None and more.plain and more.find(answer) is True else None
 
     def _check_whole(self, answer: Answer, signs: list[tuple[str, Any]], *, first: bool) -> None:
         """Raises Permanent if a page names no further page, but says that there is more."""
@@ -182,11 +174,7 @@ class Paging:
             return
         path = self._next.path if self._next is not None else ""
         lacking = repr(path) if first else f"new {path!r}"
-        problem = (
-            f"it has no {lacking}; correct next"
-            if path
-            else "not where; set next, or place {page} or {offset}"
-        )
+        problem = f"it has no {lacking}; correct next" if path else "not where; set next, or place {page} or {offset}"
         alternative = '. If the first page is enough, set next = ""' if first else ""
         raise Permanent(
             f"{answer.request}: the response says that there is more ({sign}), but {problem}{alternative}",
@@ -202,9 +190,7 @@ def _signs(answer: Answer, near: str, count: int | None) -> Iterator[tuple[str, 
     for name in _TOTAL_HEADERS:
         if count is not None and (text := answer.headers.get(name, "")).isdigit() and int(text) > count:
             yield f"header:{name}", int(text)
-    places = [("", answer.document)] + (
-        [(f"{near}.", Selector(near).search(answer.document))] if near else []
-    )
+    places = [("", answer.document)] + ([(f"{near}.", Selector(near).search(answer.document))] if near else [])
     for prefix, place in places:
         for key, value in place.items() if isinstance(place, dict) else ():
             name, path = key.lower().replace("_", "").replace("-", ""), f"{prefix}{key}"
@@ -240,9 +226,7 @@ def _moved(target: str, answer: Answer) -> str:
     try:
         url = answer.url.join(URL(target))
     except ValueError:
-        raise Permanent(
-            f"the address of the next page, {target[:200]!r}, is not a URL", code="paging"
-        ) from None
+        raise Permanent(f"the address of the next page, {target[:200]!r}, is not a URL", code="paging") from None
     asked = answer.request.url
     path = asked.raw_path if asked.raw_path.endswith(url.raw_path) and url.raw_path != "/" else url.raw_path
     return str(URL.build(path=path, query_string=url.raw_query_string, encoded=True))

@@ -8,12 +8,8 @@ from plugins.http.answer import LIMITED, refusal
 from plugins.http.fetch import Answer
 from plugins.http.selector import Selector
 
-_MESSAGE_KEYS = frozenset(
-    {"error", "errors", "message", "Message", "msg", "detail", "errorMessage", "error_message"}
-)
-_STATUS_KEYS = frozenset(
-    {"code", "errorCode", "error_code", "ok", "status", "statusCode", "success", "title", "type"}
-)
+_MESSAGE_KEYS = frozenset({"error", "errors", "message", "Message", "msg", "detail", "errorMessage", "error_message"})
+_STATUS_KEYS = frozenset({"code", "errorCode", "error_code", "ok", "status", "statusCode", "success", "title", "type"})
 """The keys of an object that is only a message, such as `{"code": 401, "message": "Session expired"}`."""
 
 
@@ -104,8 +100,7 @@ def _is_error(document: Any, records: Any, *, first: bool, whole: bool) -> bool:
 def _complains(document: Any) -> bool:
     """Whether an answer with a success status reports an error."""
     return isinstance(document, dict) and (
-        any(document.get(key) is False for key in ("success", "ok"))
-        or any(map(document.get, ("error", "errors")))
+        any(document.get(key) is False for key in ("success", "ok")) or any(map(document.get, ("error", "errors")))
     )
 
 

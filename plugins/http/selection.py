@@ -28,9 +28,7 @@ class Selection:
     written; "": not known yet, or in the standard form.
     """
 
-    def __init__(
-        self, context: CollectContext, known: Mapping[str, str], *, asked: bool, layout: str
-    ) -> None:
+    def __init__(self, context: CollectContext, known: Mapping[str, str], *, asked: bool, layout: str) -> None:
         request = context.request
         self.field, self.since, self.until = "", None, None
         self.open = request.since is not None
@@ -58,23 +56,16 @@ class Selection:
         is_recent = ordering.build_cursor_filter(began, inclusive=True, read=self._chosen.layout.read)
         values = get_column(batch.records, self.field)
         if since.keyed:
-            older = [
-                record for record, value in zip(batch.records, values, strict=True) if not is_recent(value)
-            ]
-            if len(older) < len(
-                values
-            ):  # prefer the API's own spelling of a time; a first run must leave a cursor
+            older = [record for record, value in zip(batch.records, values, strict=True) if not is_recent(value)]
+            if len(older) < len(values):  # prefer the API's own spelling of a time; a first run must leave a cursor
                 high = (
-                    self._chosen.high(older)
-                    or ordering.MaxValue().include_values(get_column(older, self.field)).best
+                    self._chosen.high(older) or ordering.MaxValue().include_values(get_column(older, self.field)).best
                 )
                 batch.max_cursor = high or (began if since.value is None else "")
             return
         later = [is_recent(value) and _ABSOLUTE.fullmatch(str(value)) is not None for value in values]
         if any(later):
-            batch.records = [
-                record for record, is_later in zip(batch.records, later, strict=True) if not is_later
-            ]
+            batch.records = [record for record, is_later in zip(batch.records, later, strict=True) if not is_later]
             batch.max_cursor = self._chosen.high(batch.records)
             reason = "changed after the run began, so a later run collects it"
             batch.dropped = [*batch.dropped, Dropped(reason, sum(later), expected=True)]

@@ -34,9 +34,7 @@ class Selector:
 
     def __init__(self, path: str) -> None:
         self.path = path
-        self._where, _, self._name = (
-            path.partition(":") if path.startswith(("header:", "link:")) else ("", "", "")
-        )
+        self._where, _, self._name = path.partition(":") if path.startswith(("header:", "link:")) else ("", "", "")
         self.plain = not self._where and (not path or _PLAIN.fullmatch(path) is not None)
         if not self.plain and len(path) > MAX_EXPRESSION:
             raise ValueError(f"it is longer than {MAX_EXPRESSION} characters")
@@ -80,11 +78,7 @@ def _walk(document: Any, path: str) -> tuple[Any, Any]:
         key = path if isinstance(document, dict) and path in document else path.partition(".")[0]
         if isinstance(document, dict) and key in document:
             document = document[key]
-        elif (
-            isinstance(document, list)
-            and re.fullmatch(r"-?\d+", key)
-            and -len(document) <= int(key) < len(document)
-        ):
+        elif isinstance(document, list) and re.fullmatch(r"-?\d+", key) and -len(document) <= int(key) < len(document):
             document = document[int(key)]
         else:
             return None, document

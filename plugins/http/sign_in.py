@@ -76,9 +76,7 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     token: Annotated[Secret | None, about("The token.")] = None
     user: Annotated[MaybeSecret, about("The user.", "reader")] = ""
     password: Annotated[Secret | None, about("The password.")] = None
-    token_url: Annotated[
-        str, about("Where OAuth 2 tokens come from.", "https://login.example.org/oauth/token")
-    ] = ""
+    token_url: Annotated[str, about("Where OAuth 2 tokens come from.", "https://login.example.org/oauth/token")] = ""
     client_id: Annotated[MaybeSecret, about("The client that is registered there.", "collector")] = ""
     client_secret: Annotated[Secret | None, about("Its secret.")] = None
     refresh_token: Annotated[Secret | None, about("A refresh token, if the API acts for a user.")] = None
@@ -182,9 +180,7 @@ class Session:
 
     async def _log_in(self, send: Send) -> Grant:
         auth = self._auth
-        request = Request(
-            method="POST", url=URL(auth.url), headers=auth.headers, body=auth.body, follow=False
-        )
+        request = Request(method="POST", url=URL(auth.url), headers=auth.headers, body=auth.body, follow=False)
         answer = await send(request)
         if answer.status >= 400:
             judge(answer, (), self._clock())

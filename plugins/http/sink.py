@@ -65,9 +65,7 @@ class WebhookOptions(PluginOptions, kw_only=True):
             {"text": "New order: {record.id}"},
         ),
     ] = "{records}"
-    secret: Annotated[Secret | None, about("Signs each request, so that the receiver knows the sender.")] = (
-        None
-    )
+    secret: Annotated[Secret | None, about("Signs each request, so that the receiver knows the sender.")] = None
     timeout: Annotated[float, about("Seconds for one request.", 60)] = 30.0
 
     def __post_init__(self) -> None:
@@ -78,9 +76,7 @@ class WebhookOptions(PluginOptions, kw_only=True):
         if (fault := misspelt(self.body)) is not None:
             raise InvalidOption("body", fault, remedy="use {records}, or {record.name} with batch_size = 1")
         if self.batch_size > 1 and any(name.partition(".")[0] == "record" for name in places(self.body)):
-            raise InvalidOption(
-                "batch_size", "is above 1, so there is no single {record}", remedy="batch_size = 1"
-            )
+            raise InvalidOption("batch_size", "is above 1, so there is no single {record}", remedy="batch_size = 1")
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         if self.auth is not None:
@@ -88,9 +84,7 @@ class WebhookOptions(PluginOptions, kw_only=True):
         for field in ("url", "headers", "body"):
             for name in places(getattr(self, field)):
                 if field != "body" or not name.startswith("record"):
-                    yield report_placeholder(
-                        field, name, "a webhook fills in only {records} and {record.name} in body"
-                    )
+                    yield report_placeholder(field, name, "a webhook fills in only {records} and {record.name} in body")
         yield from find_ignored_formats("body", self.body)
 
 

@@ -86,9 +86,7 @@ class HttpSource(Source[HttpOptions]):
 
     async def discover(self) -> list[Stream]:
         records = await self._first_records()
-        fields = {
-            name: _kind(value) for record in records for name, value in record.items() if value is not None
-        }
+        fields = {name: _kind(value) for record in records for name, value in record.items() if value is not None}
         name = self.options.stream or URL(self.options.url).path.rstrip("/").rpartition("/")[2]
         known = {to_text(record["id"]) for record in records if record.get("id") is not None}
         return [Stream(name=name, fields=fields, key=("id",) if 0 < len(known) == len(records) else ())]
@@ -122,9 +120,7 @@ class HttpSource(Source[HttpOptions]):
         began = rest.pop("began", _instant(self.context.clock()))
         async with contextlib.aclosing(self._batches(selection, rest)) as batches:
             async for batch in batches:
-                if selection.open and (
-                    position is not None or batch.end is not DONE
-                ):  # one page is a snapshot
+                if selection.open and (position is not None or batch.end is not DONE):  # one page is a snapshot
                     selection.limit(batch, began)
                     batch.end = DONE if batch.end is DONE else {**batch.end, "began": began}
                 if selection.layout and batch.end is not DONE:
@@ -182,9 +178,7 @@ def _kind(value: Any) -> str:
 
 def _cut(since: Any, until: Any, length: str | float) -> list[tuple[Any, Any]]:
     if since is None:
-        raise Permanent(
-            "the option window needs a time to begin at: set start in [incremental]", code="window"
-        )
+        raise Permanent("the option window needs a time to begin at: set start in [incremental]", code="window")
     low, high = to_sort_key(since), to_sort_key(until)
     if low is not None and high is not None and low >= high:
         return []

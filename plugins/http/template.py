@@ -68,11 +68,7 @@ def place(template: Any, values: Values) -> Any:
         whole = _PLACE.fullmatch(template)
         return _formatted(whole, values) if whole else _joined(template, values, str)
     if isinstance(template, dict):
-        return {
-            key: new
-            for key, old in template.items()
-            if (new := place(old, values)) is not None or old is None
-        }
+        return {key: new for key, old in template.items() if (new := place(old, values)) is not None or old is None}
     if isinstance(template, list):
         return [new for old in template if (new := place(old, values)) is not None or old is None]
     return template

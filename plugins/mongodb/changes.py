@@ -80,9 +80,7 @@ class MongoChanges(MongoSource):
         with explained(options):
             collection = await self._mongo.existing()
             place = (
-                await _begin(collection, existing=options.initial_snapshot)
-                if known is None
-                else from_position(known)
+                await _begin(collection, existing=options.initial_snapshot) if known is None else from_position(known)
             )
             async for part in _parts(collection, place, context, options.idle_timeout):
                 end = as_position(part.end)

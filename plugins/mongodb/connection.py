@@ -52,13 +52,11 @@ class MongoOptions(PluginOptions, kw_only=True):
             "mongodb://reader@db.example.org/shop",
         ),
     ]
-    password: Annotated[Secret | None, about("The password of the user in `url`.", {"secret": "MONGO"})] = (
-        None
-    )
+    password: Annotated[Secret | None, about("The password of the user in `url`.", {"secret": "MONGO"})] = None
     collection: Annotated[str, about("The collection.", "orders", min_length=1)]
-    timeout: Annotated[
-        float, about("Seconds to wait for the server's answer to one request.", 60, gt=0, le=86_400)
-    ] = 600.0
+    timeout: Annotated[float, about("Seconds to wait for the server's answer to one request.", 60, gt=0, le=86_400)] = (
+        600.0
+    )
 
     def __post_init__(self) -> None:
         parts = check_driver_url(

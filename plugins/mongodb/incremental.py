@@ -73,9 +73,7 @@ class WindowFilter:
             best = ordering.MaxValue().include_values(values).best
             batch.max_cursor = "" if best is None else best
         elif not self._window.apart:
-            reason = (
-                f"the time in {self._since.field!r} lies in the future; give every sink a key to collect it"
-            )
+            reason = f"the time in {self._since.field!r} lies in the future; give every sink a key to collect it"
             batch.rejected = [*batch.rejected, *(Rejected(record, reason, "no-cursor") for record in future)]
 
     def _keep_group(self, batch: Batch, value: Any) -> None:
@@ -97,9 +95,7 @@ async def find_bound(collection: "Collection", wanted: Filter, since: Since, lat
     candidates = [wanted, near(field, since.value), unusable]
     by_type = {"$group": {"_id": {"$type": f"${field}"}, "value": {"$max": f"${field}"}}}
     maxima: dict[str, Any] = {}
-    async for page in _decode(
-        await collection.aggregate_raw_batches([{"$match": {"$and": candidates}}, by_type])
-    ):
+    async for page in _decode(await collection.aggregate_raw_batches([{"$match": {"$and": candidates}}, by_type])):
         maxima |= {row["_id"]: row["value"] for row in page}
     is_new, is_future = (
         ordering.build_cursor_filter(since.value),

@@ -27,9 +27,7 @@ def after(low: Any, end: Any) -> Filter:
 
 
 def _kind(value: Any) -> type[Any]:
-    return (
-        float if isinstance(value, int | float | Decimal128) and not isinstance(value, bool) else type(value)
-    )
+    return float if isinstance(value, int | float | Decimal128) and not isinstance(value, bool) else type(value)
 
 
 def at_most(field: str, value: Any) -> Filter:

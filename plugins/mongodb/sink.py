@@ -101,9 +101,7 @@ class MongoSink(Sink[MongoSinkOptions]):
             return
         from pymongo import ReplaceOne
 
-        writes: list[Any] = [
-            ReplaceOne(self._key(data), RawBSONDocument(data), upsert=True) for data in documents
-        ]
+        writes: list[Any] = [ReplaceOne(self._key(data), RawBSONDocument(data), upsert=True) for data in documents]
         self._steps.add(batch.end, writes, sum(map(len, documents)))
 
     async def check_batch(self, batch: Batch) -> None:
@@ -144,9 +142,7 @@ class MongoSink(Sink[MongoSinkOptions]):
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
         with explained(self.options):
-            return await verify.verify_shards(
-                await self._mongo.collection(), context, shards, discard=discard
-            )
+            return await verify.verify_shards(await self._mongo.collection(), context, shards, discard=discard)
 
     async def erase_records(self, erasure: Erasure) -> int:
         """Erases published records only."""
@@ -160,17 +156,13 @@ class MongoSink(Sink[MongoSinkOptions]):
                 return count
             await verify.note_deleted(target, count)
             deleted = (await target.delete_many(wanted)).deleted_count
-            await verify.note_deleted(
-                target, deleted
-            )  # again, because a publish may have counted them meanwhile
+            await verify.note_deleted(target, deleted)  # again, because a publish may have counted them meanwhile
             return deleted
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
         with explained(self.options):
             target = await self._mongo.collection()
-            async for shard in target.database[POSITIONS].find(
-                {"task": erasure.task, "collection": target.name}
-            ):
+            async for shard in target.database[POSITIONS].find({"task": erasure.task, "collection": target.name}):
                 stored = (msgspec.json.decode(shard.get(name) or "null") for name in ("position", "high"))
                 if erasure.occurs_in_checkpoint(*stored):
                     return [f"the collection {POSITIONS}"]
@@ -212,9 +204,7 @@ class MongoSink(Sink[MongoSinkOptions]):
             upsert=True,
             return_document=ReturnDocument.AFTER,
         )
-        return Checkpoint(
-            msgspec.json.decode(found["position"]), found["records"], msgspec.json.decode(found["high"])
-        )
+        return Checkpoint(msgspec.json.decode(found["position"]), found["records"], msgspec.json.decode(found["high"]))
 
     def _encoded(self, record: Record, hidden: Mapping[str, str]) -> bytes:
         """The record as BSON. Raises RecordError if MongoDB cannot hold it."""
@@ -223,9 +213,7 @@ class MongoSink(Sink[MongoSinkOptions]):
                 raise RecordError(record, f"the key field {field!r} is missing or null", code="key")
         try:
             types = self.options.types
-            data = bson.encode(
-                typed(record, types, hidden) if types or hidden else record, codec_options=ENCODING
-            )
+            data = bson.encode(typed(record, types, hidden) if types or hidden else record, codec_options=ENCODING)
         except (BSONError, ValueError, OverflowError, TypeError) as error:
             raise RecordError(record, str(error), code="value") from None
         if len(data) > LARGEST:

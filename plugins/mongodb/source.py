@@ -103,14 +103,8 @@ class MongoSource(Source):
             if request.range is not None:
                 slices = enumerate(range_slices(request))
                 return [ShardPlan(key=f"{index:04d}", covers=covers) for index, covers in slices]
-            windows = (
-                [None]
-                if request.since is None
-                else await self._plan_windows(collection, request, request.since)
-            )
-            last = await highest(
-                collection, "_id"
-            )  # after the bound, or documents below it could lie beyond the end
+            windows = [None] if request.since is None else await self._plan_windows(collection, request, request.since)
+            last = await highest(collection, "_id")  # after the bound, or documents below it could lie beyond the end
             shards = min(int(request.hints.get("shards") or 1), MAX_SHARDS)
             cuts = await _cuts(collection, shards, last)
         ends = [*cuts, None if last is None else as_position(last)]
@@ -136,9 +130,7 @@ class MongoSource(Source):
             self.source_state[collection.name] = msgspec.to_builtins(boundary.note)
         if boundary.unidentified:
             await self.context.alert(boundary.describe_loss(collection.name, since.field), critical=True)
-        ordinary = msgspec.structs.replace(
-            window, below=boundary.covers_bound, apart=boundary.note.odd is not None
-        )
+        ordinary = msgspec.structs.replace(window, below=boundary.covers_bound, apart=boundary.note.odd is not None)
         return [ordinary, *(msgspec.structs.replace(window, group=group) for group in boundary.groups)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
@@ -156,15 +148,11 @@ class MongoSource(Source):
                 yield Batch(stream=stream, records=[], start=None, end=position, dropped=missing)
             low = context.shard.start if position is None else position
             left = functools.partial(self._filter, context)
-            async for page, last in pages(
-                collection, left, None if low is None else from_position(low), context
-            ):
+            async for page, last in pages(collection, left, None if low is None else from_position(low), context):
                 end = as_position(last["_id"])
                 found, rejected = records(page)
                 kept, dropped = (found, ()) if selection is None else selection.kept(found)
-                batch = Batch(
-                    stream, kept, position, end, len(page), rejected, dropped, fields=hidden_types(last)
-                )
+                batch = Batch(stream, kept, position, end, len(page), rejected, dropped, fields=hidden_types(last))
                 if within is not None:
                     within.apply(batch)
                 yield batch
@@ -211,9 +199,7 @@ async def pages(
     count, wanted, rest = 0, min(most, FIRST_REPLY), b""
     while count != wanted:
         count, rest = wanted, b""
-        cursor: Any = collection.find_raw_batches(
-            left(low), sort=ORDER, batch_size=count, allow_disk_use=True
-        )
+        cursor: Any = collection.find_raw_batches(left(low), sort=ORDER, batch_size=count, allow_disk_use=True)
         async with cursor:
             async for data in cursor:
                 rest, at = rest + data, 0

@@ -73,9 +73,7 @@ class Staging:
             empty = bson.encode({"shard": self._context.shard, "mark": self._mark, "record": {}})
             # BSON: 4 bytes of length, the fields, a zero. So the empty record has 5 bytes.
             fields, size = empty[4:-6], len(empty) - 5
-            staged = [
-                b"%b%b%b\0" % ((size + len(data)).to_bytes(4, "little"), fields, data) for data in documents
-            ]
+            staged = [b"%b%b%b\0" % ((size + len(data)).to_bytes(4, "little"), fields, data) for data in documents]
             await self._staged.insert_many([*map(RawBSONDocument, staged)], ordered=False)
             self._count += len(documents)
 
@@ -103,9 +101,7 @@ async def _publish(target: "Collection", runs: "Collection", run: RunSummary, ow
             return
         raise _superseded(run.run)
     others = {"task": run.task, "collection": target.name, "run": {"$ne": run.run}}
-    before = await runs.find_one(
-        {**others, "state": {"$in": PUBLISHED}}, sort=[("generation", -1), ("run", -1)]
-    )
+    before = await runs.find_one({**others, "state": {"$in": PUBLISHED}}, sort=[("generation", -1), ("run", -1)])
     publication = decide_publication(run, None if before is None else (before["generation"], before["run"]))
     if publication is Publication.DEFER or (publication is Publication.LATE and run.replaces):
         return  # a late run that only appends can still be added

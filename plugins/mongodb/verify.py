@@ -29,9 +29,7 @@ async def read_history(target: "Collection", task: str) -> SinkHistory:
     )
     runs = [(last["generation"], last["run"]) for last in (staged, state.get("upserted")) if last]
     generation, run = max(runs, default=(0, ""))
-    return SinkHistory(
-        identity=state.get("identity", ""), generation=generation, run=run, lists_old_runs=False
-    )
+    return SinkHistory(identity=state.get("identity", ""), generation=generation, run=run, lists_old_runs=False)
 
 
 async def write_identity(target: "Collection", task: str, identity: str) -> None:
@@ -41,9 +39,7 @@ async def write_identity(target: "Collection", task: str, identity: str) -> None
 async def record_published(target: "Collection", run: RunSummary) -> None:
     """Record the present size of the collection. Also record an upsert, which has no document in `RUNS`."""
     change: dict[str, Any] = {"$set": {"min_documents": await _count_documents(target)}}
-    if not await target.database[RUNS].find_one(
-        {"task": run.task, "collection": target.name, "run": run.run}
-    ):
+    if not await target.database[RUNS].find_one({"task": run.task, "collection": target.name, "run": run.run}):
         change["$max"] = {"upserted": {"generation": run.generation, "run": run.run}}
     await _update_state(target, run.task, change)
 
@@ -102,9 +98,7 @@ async def verify_shards(
     if damaged and discard:  # their staged records lose their marks, and are never published
         await positions.delete_many({**run, "shard": {"$in": damaged}})
     intact = {shard["shard"] for shard in stored}.difference(damaged)
-    return {
-        shard["shard"]: msgspec.json.decode(shard["position"]) for shard in stored if shard["shard"] in intact
-    }
+    return {shard["shard"]: msgspec.json.decode(shard["position"]) for shard in stored if shard["shard"] in intact}
 
 
 async def _count_documents(target: "Collection") -> int:

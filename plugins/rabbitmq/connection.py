@@ -83,9 +83,7 @@ def _create_transport_factory(scheme: str) -> "TransportFactory":
     plain = TLSTransportFactory() if scheme == "amqps" else TCPTransportFactory()
 
     class KeepaliveTransportFactory(TransportFactory):
-        async def create(
-            self, url: "URL", **options: Any
-        ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        async def create(self, url: "URL", **options: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
             reader, writer = await plain.create(url, **options)
             enable_keepalive(writer.get_extra_info("socket"))
             return reader, writer
@@ -140,6 +138,4 @@ def _explain(error: Exception, options: RabbitOptions) -> CollectError:
             return Retryable(f"{server} refused a message; is the queue full?", code="busy")
         case TimeoutError():
             return Retryable(f"{server} did not answer within {PATIENCE:g} s", code="unreachable")
-    return Retryable(
-        f"the connection to {server} failed: {error}; check url and the network", code="unreachable"
-    )
+    return Retryable(f"the connection to {server} failed: {error}; check url and the network", code="unreachable")

@@ -31,9 +31,7 @@ from plugins.rabbitmq.connection import PATIENCE, Rabbit, RabbitOptions, explain
 if TYPE_CHECKING:
     from aiormq.abc import DeliveredMessage
 
-Property = Literal[
-    "correlation_id", "exchange", "headers", "message_id", "message_type", "routing_key", "timestamp"
-]
+Property = Literal["correlation_id", "exchange", "headers", "message_id", "message_type", "routing_key", "timestamp"]
 HELD = 16_000_000
 """Bytes of messages that the server may send before they are acknowledged."""
 FEWEST, MOST = 100, 10_000
@@ -170,9 +168,7 @@ class RabbitSource(Source[RabbitSourceOptions]):
             closing = (await self._rabbit.channel()).closing
             if closing.done():
                 closing.result()  # raises the cause
-            raise Retryable(
-                f"the server no longer delivers from the queue {self.options.queue!r}: was it deleted?"
-            )
+            raise Retryable(f"the server no longer delivers from the queue {self.options.queue!r}: was it deleted?")
         return message
 
     def _read(self, message: "DeliveredMessage") -> Record | Rejected:

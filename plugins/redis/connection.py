@@ -185,7 +185,5 @@ def texts(fields: dict[bytes, bytes]) -> dict[str, Any]:
 def packed(record: Record) -> dict[str, str | bytes]:
     """The fields of a record as Redis stores them. Fields that are null are left out. Lists and objects become JSON."""
     return {
-        name: value if isinstance(value, str) else to_json(value)
-        for name, value in record.items()
-        if value is not None
+        name: value if isinstance(value, str) else to_json(value) for name, value in record.items() if value is not None
     }

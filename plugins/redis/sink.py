@@ -62,9 +62,7 @@ class RedisSinkOptions(RedisOptions, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
         if sum(target is not None for target in (self.hash, self.list, self.stream)) != 1:
-            raise InvalidOption(
-                "hash", "needs exactly one of hash, list and stream", remedy="give one of the three"
-            )
+            raise InvalidOption("hash", "needs exactly one of hash, list and stream", remedy="give one of the three")
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.max_length is not None and self.stream is None:
@@ -89,16 +87,12 @@ class RedisSink(Sink[RedisSinkOptions]):
     async def open(self, context: SinkContext) -> Checkpoint:
         options = self.options
         if context.mode == "upsert" and options.hash is None:
-            raise Permanent(
-                "a list and a stream cannot upsert: remove mode and key, or use hash", code="options"
-            )
+            raise Permanent("a list and a stream cannot upsert: remove mode and key, or use hash", code="options")
         self._place = self._state_key(context.task, context.run, context.shard)
         with explained(options):
             found: Any = await (await self._connection.redis()).hgetall(self._place)
             self._records = int(found.get(b"records", 0))
-            position, max_cursor = (
-                msgspec.json.decode(found.get(name, b"null")) for name in (b"position", b"high")
-            )
+            position, max_cursor = (msgspec.json.decode(found.get(name, b"null")) for name in (b"position", b"high"))
             return Checkpoint(position, self._records, max_cursor)
 
     async def write(self, batch: Batch) -> None:
@@ -135,9 +129,7 @@ class RedisSink(Sink[RedisSinkOptions]):
             identity = await redis.get(self._state_key(task, "identity")) or b""
             newest = await redis.zrange(self._state_key(task, "published"), -1, -1) or [b"0 "]
         generation, _, run = newest[0].decode().partition(" ")
-        return SinkHistory(
-            identity=identity.decode(), generation=int(generation), run=run, lists_old_runs=False
-        )
+        return SinkHistory(identity=identity.decode(), generation=int(generation), run=run, lists_old_runs=False)
 
     async def write_identity(self, task: str, identity: str) -> None:
         with explained(self.options):
@@ -158,9 +150,7 @@ class RedisSink(Sink[RedisSinkOptions]):
                 for shard in shards:
                     pipeline.hget(self._state_key(context.task, context.run, shard), "position")
                 positions = await pipeline.execute()
-        return {
-            shard: msgspec.json.decode(data) for shard, data in zip(shards, positions, strict=True) if data
-        }
+        return {shard: msgspec.json.decode(data) for shard, data in zip(shards, positions, strict=True) if data}
 
     async def erase_records(self, erasure: Erasure) -> int:
         if (template := self.options.hash) is None:
@@ -171,11 +161,7 @@ class RedisSink(Sink[RedisSinkOptions]):
             pattern = PLACEHOLDER.sub("*", re.sub(r"[*?\[\\]", r"\\\g<0>", template))
             async for key in redis.scan_iter(pattern, count=1000, _type="hash"):
                 value = None if key.startswith(b"_collect:") else await redis.hget(key, erasure.field)
-                if (
-                    value is not None
-                    and erasure.matches_value(text(value))
-                    and await _is_named(redis, key, template)
-                ):
+                if value is not None and erasure.matches_value(text(value)) and await _is_named(redis, key, template):
                     found.add(key)
                     if not erasure.plan:
                         await redis.delete(key)

@@ -64,11 +64,7 @@ class RedisStream(RedisBaseSource):
             start = _Place("0-0", removed) if options.initial_snapshot else last
             place = _Place(*known) if known else start
             if known is None or removed > place.number:
-                lost = [
-                    Dropped(
-                        "removed from the stream before it was read", removed - place.number, expected=True
-                    )
-                ]
+                lost = [Dropped("removed from the stream before it was read", removed - place.number, expected=True)]
                 place = place._replace(number=max(removed, place.number))
                 yield Batch(options.stream, [], position, list(place), dropped=lost if known else [])
                 position = list(place)

@@ -113,9 +113,7 @@ async def follow(
     rows: dict[tuple[Any, ...], Change] = {}
     begun = time.monotonic()
     while True:
-        async with (
-            log.guard()
-        ):  # an idle server sends heartbeats, so silence means that the connection is lost
+        async with log.guard():  # an idle server sends heartbeats, so silence means that the connection is lost
             event = await anext(stream)
         if type(event) in _KINDS:
             found = _keys(event, key)
@@ -147,8 +145,7 @@ def _after(event: Any, place: Place, table: tuple[str, str]) -> Place:
         return place
     if isinstance(event, QueryEvent) and _empties(event, table):
         raise Permanent(
-            f"the table {table[1]} was emptied with TRUNCATE, which names no rows; delete the task and submit it "
-            "again",
+            f"the table {table[1]} was emptied with TRUNCATE, which names no rows; delete the task and submit it again",
             code="source-changed",
         )
     return Place(place.file, event.packet.log_pos)

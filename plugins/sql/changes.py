@@ -45,9 +45,7 @@ class MysqlChangesOptions(SqlOptions):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.place.dialect != DIALECT or not self.place.database:
-            raise InvalidOption(
-                "url", "must name a database of MySQL or MariaDB", allowed=DIALECT.example_url
-            )
+            raise InvalidOption("url", "must name a database of MySQL or MariaDB", allowed=DIALECT.example_url)
 
 
 class MysqlChanges(Source[MysqlChangesOptions]):

@@ -63,9 +63,7 @@ def compared(db: Database, column: Column, sign: str, bound: Any) -> Condition:
     key = ordering.to_sort_key(bound)
     domain = _domain(column)
     if key is None or key[0] != domain:
-        raise Permanent(
-            f"the field {column.name!r} holds {column.kind} values; {_advice(column, key)}", code="range"
-        )
+        raise Permanent(f"the field {column.name!r} holds {column.kind} values; {_advice(column, key)}", code="range")
     if column.kind == "integer" and isinstance(key[1], float):
         bound = math.floor(key[1]) if sign in (">", "<=") else math.ceil(key[1])
     mark, value = db.bound(column, bound)
@@ -131,9 +129,7 @@ class RowFilter:
                 self._keep = ordering.build_range_filter(*covers)
         except ValueError as error:
             raise Permanent(str(error), code="range") from None
-        if (
-            bound is None and until is not None
-        ):  # a first run: `until` decides which kind of values have a place
+        if bound is None and until is not None:  # a first run: `until` decides which kind of values have a place
             bound, self._keep = until, self._is_comparable
         self._kind = None if (key := ordering.to_sort_key(bound)) is None else key[0]
 
@@ -153,9 +149,7 @@ class RowFilter:
     def sift_group(self, value: Any, records: list[Record]) -> Sifted:
         """Keep the rows of a `boundary.Group` that still have its value."""
         if value is None:
-            return Sifted(
-                [record for record in records if self.belongs(record[self._field]) is None], high=""
-            )
+            return Sifted([record for record in records if self.belongs(record[self._field]) is None], high="")
         is_equal = equal_to(value)
         return Sifted([record for record in records if is_equal(record[self._field])])
 
@@ -209,9 +203,7 @@ class RowFilter:
             return f"no value in {self._field!r}"
         kinds = ordering.DOMAINS
         remedy = "write the bounds as the column has its values, or convert it in a query"
-        return (
-            f"the value in {self._field!r} is of the kind {kinds[key[0]]}, not {kinds[self._kind]} ({remedy})"
-        )
+        return f"the value in {self._field!r} is of the kind {kinds[key[0]]}, not {kinds[self._kind]} ({remedy})"
 
 
 def _never(_value: Any) -> bool:

@@ -69,9 +69,7 @@ class Fitter:
     async def find_foreign_keys(self, name: str, *, incoming: bool) -> list[ForeignKey]:
         """Find the foreign keys of a table, or with `incoming` those that refer to it."""
         pairs: dict[tuple[Any, ...], list[tuple[str, str]]] = {}
-        for key, schema, other, *pair in await self._db.read_foreign_keys(
-            self.schema, name, incoming=incoming
-        ):
+        for key, schema, other, *pair in await self._db.read_foreign_keys(self.schema, name, incoming=incoming):
             place = self._db.quoted(schema, other) if schema else self.place(other)
             pairs.setdefault((key, place), []).append((pair[0], pair[1]))
         keys = []
@@ -118,9 +116,7 @@ class Fitter:
             return [] if table is None else self._widenings(name, table, values, fixed, check=True)
 
         before = self._known.pop(name, None)
-        with contextlib.suppress(
-            Permanent
-        ):  # no type fits, or a view depends on the column: the values stay refused
+        with contextlib.suppress(Permanent):  # no type fits, or a view depends on the column: the values stay refused
             await self._changed(name, changes)
         return _list_kinds(await self.table(name)) != _list_kinds(before)
 
@@ -171,9 +167,7 @@ class Fitter:
         def changes(table: Table | None) -> list[str]:
             place, listed = self.place(name), self._listed(key)
             text = f"'{'x' * NAME}' AS {self._db.quoted(extra)}"
-            create = (
-                f"CREATE TABLE IF NOT EXISTS {place} AS SELECT {listed}, {text} FROM {self.place(of)} LIMIT 0"
-            )
+            create = f"CREATE TABLE IF NOT EXISTS {place} AS SELECT {listed}, {text} FROM {self.place(of)} LIMIT 0"
             index = f"CREATE UNIQUE INDEX {self._db.quoted(f'{name}_key')} ON {place} ({listed})"
             if table is None:
                 return [create, index]
@@ -208,25 +202,19 @@ class Fitter:
         return kinds.of(values)
 
     def _creation(self, name: str, wanted: Mapping[str, str | None], key: Sequence[str]) -> str:
-        columns = {field: kind for field, kind in wanted.items() if kind is not None} or dict.fromkeys(
-            wanted, "text"
-        )
+        columns = {field: kind for field, kind in wanted.items() if kind is not None} or dict.fromkeys(wanted, "text")
         parts = [
-            self._definition(field, columns[field], in_key=field in key)
-            for field in dict.fromkeys([*key, *columns])
+            self._definition(field, columns[field], in_key=field in key) for field in dict.fromkeys([*key, *columns])
         ]
         parts += [f"PRIMARY KEY ({self._listed(key)})"] if key else []
         return f"CREATE TABLE IF NOT EXISTS {self.place(name)} ({', '.join(parts)}){self._db.table_options}"
 
-    def _widenings(
-        self, name: str, table: Table, values: Values, fixed: Container[str], *, check: bool
-    ) -> list[str]:
+    def _widenings(self, name: str, table: Table, values: Values, fixed: Container[str], *, check: bool) -> list[str]:
         known = {field: column for field, column in by_name(self._db, table).items() if field not in fixed}
         return [
             self._db.widened(self.place(name), column, kinds.wider(column, values[field]))
             for field in values
-            if (column := known.get(self._db.folded(field)))
-            and not kinds.takes(column, values[field], check=check)
+            if (column := known.get(self._db.folded(field))) and not kinds.takes(column, values[field], check=check)
         ]
 
     def _index(self, name: str, table: Table, key: Sequence[str]) -> list[str]:
@@ -235,9 +223,7 @@ class Fitter:
         if table.key == tuple(key) or any({*index.columns} == {*key} for index in unique):
             return []
         mark = hashlib.blake2b("\0".join([name, *key]).encode(), digest_size=6).hexdigest()
-        return [
-            f"CREATE UNIQUE INDEX {self._db.quoted(f'collect_{mark}')} ON {self.place(name)} ({self._listed(key)})"
-        ]
+        return [f"CREATE UNIQUE INDEX {self._db.quoted(f'collect_{mark}')} ON {self.place(name)} ({self._listed(key)})"]
 
     def _addition(self, name: str, field: str, kind: str) -> str:
         return f"ALTER TABLE {self.place(name)} ADD COLUMN {self._definition(field, kind)}"

@@ -30,9 +30,7 @@ class SqlOptions(PluginOptions, kw_only=True):
         str,
         about("An SQLite file, below a root: the same as `url` with `sqlite:` before it.", "data/shop.db"),
     ] = ""
-    password: Annotated[Secret | None, about("The password of the user in `url`.", {"secret": "SHOP_DB"})] = (
-        None
-    )
+    password: Annotated[Secret | None, about("The password of the user in `url`.", {"secret": "SHOP_DB"})] = None
     tls: Annotated[
         Tls,
         about(
@@ -82,9 +80,7 @@ class SqlOptions(PluginOptions, kw_only=True):
     def place(self) -> Place:
         if self.url:
             return parse(self.url)
-        return parse(
-            next(dialect.prefix for dialect in load_dialects() if dialect.is_default_for_path) + self.path
-        )
+        return parse(next(dialect.prefix for dialect in load_dialects() if dialect.is_default_for_path) + self.path)
 
 
 def paths(options: SqlOptions) -> tuple[str, ...]:

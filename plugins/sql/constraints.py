@@ -37,9 +37,7 @@ class StagingCheck(msgspec.Struct, frozen=True, kw_only=True):
         for key in self.foreign_keys:
             await check_foreign_key(db, key, Condition(rows, (batch,)))
         for names in self.unique:
-            if await db.rows(
-                f"SELECT 1 {rows} AND {_has_match(db, self.table, names, names)} LIMIT 1", batch
-            ):
+            if await db.rows(f"SELECT 1 {rows} AND {_has_match(db, self.table, names, names)} LIMIT 1", batch):
                 reason = f"another row has the same value in the unique index on ({', '.join(names)})"
                 raise Permanent(f"table {self.table}: {reason}", code="refused")
         if self.trial and columns:
@@ -76,9 +74,7 @@ async def plan_check(
     keys = await fitter.find_foreign_keys(name, incoming=False)
     settled = [key for key in keys if key.parent != key.child and not await is_filled(key.parent)]
     indexes = [index.columns for index in table.indexes if index.unique and all(index.columns)]
-    unique = [
-        names for names in dict.fromkeys([table.key, *indexes]) if appends and names and {*names} <= columns
-    ]
+    unique = [names for names in dict.fromkeys([table.key, *indexes]) if appends and names and {*names} <= columns]
     trial = appends and (rules.has_triggers or rules.unique_indexes > len(indexes)) and settled == keys
     settled = [key for key in settled if {*key.columns} <= columns]
     if not (settled or unique or trial):

@@ -20,9 +20,7 @@ from plugins.sql.relation import Relation
 from plugins.sql.scan import Scan
 
 
-async def find_max_value(
-    db: Database, relation: Relation, request: CollectRequest, since: Since, latest: str
-) -> Any:
+async def find_max_value(db: Database, relation: Relation, request: CollectRequest, since: Since, latest: str) -> Any:
     """Return the highest usable value of the cursor field, or None. Times from `latest` on are not usable."""
     column = relation.column(since.field)
     if is_native(column):
@@ -76,9 +74,7 @@ async def find_boundary_rows(
     return result
 
 
-def narrow_to_group(
-    db: Database, relation: Relation, column: Column, group: Group, latest: str
-) -> Sequence[Condition]:
+def narrow_to_group(db: Database, relation: Relation, column: Column, group: Group, latest: str) -> Sequence[Condition]:
     """Return conditions that spare the database rows outside the group. The reader still has to check each row."""
     conditions = [_has_value(db, column, group.value, latest)] if is_native(column) else []
     if isinstance(group.keys, list):
@@ -99,6 +95,4 @@ def _has_value(db: Database, column: Column, value: Any, latest: str) -> Conditi
 
 
 def _make_filter(request: CollectRequest, latest: str, bound: Any) -> RowFilter:
-    return RowFilter(
-        CollectContext(request=request, shard=ShardPlan(key="")), None, until=bound, latest=latest
-    )
+    return RowFilter(CollectContext(request=request, shard=ShardPlan(key="")), None, until=bound, latest=latest)

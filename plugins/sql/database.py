@@ -27,9 +27,7 @@ KIND = re.compile(rf"({'|'.join(KINDS)})(\( *[0-9]{{1,4}} *(, *[0-9]{{1,4}} *)?\
 """All that may name the type of a column: a kind, and digits in brackets."""
 ALIAS = "collect_query"
 """The name that a source gives its table or query in FROM."""
-_ASSIGNMENT = re.compile(
-    r"""(?:^|[;,]|\b(?:begin|then|else|set|loop))\s*new\.["`]?(\w+)["`]?\s*:?=""", re.MULTILINE
-)
+_ASSIGNMENT = re.compile(r"""(?:^|[;,]|\b(?:begin|then|else|set|loop))\s*new\.["`]?(\w+)["`]?\s*:?=""", re.MULTILINE)
 
 Row = Sequence[Any]
 
@@ -257,9 +255,7 @@ class Database(abc.ABC):
         """All rows of a small result."""
 
     @abc.abstractmethod
-    async def page(
-        self, statement: str, values: Sequence[Any], long: Sequence[int] = (), most: int = 0
-    ) -> Page:
+    async def page(self, statement: str, values: Sequence[Any], long: Sequence[int] = (), most: int = 0) -> Page:
         """Rows of a result that may be large. `long`: the columns with large values. `most`: their bytes in a
         page.
         """
@@ -299,9 +295,7 @@ class Database(abc.ABC):
         """
 
     @abc.abstractmethod
-    async def copy_definition(
-        self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]
-    ) -> None:
+    async def copy_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         """Create an empty table with the types, defaults, checks and unique indexes of another, in one step.
 
         Does nothing if the table is not an ordinary one. Foreign keys are not enforced in the copy. Neither are

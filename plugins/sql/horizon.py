@@ -66,20 +66,14 @@ async def find_horizon(
     processes = [each.process for each in blocking if each.process]
     starts = [_start_of(each, time) for each in blocking]
     unit = DAY if len(str(bound)) == len("2024-01-31") else SECOND  # the column may round its times
-    limits = [
-        ordering.from_sort_key((ordering.INSTANT, start - start % unit))
-        for start in starts
-        if start is not None
-    ]
+    limits = [ordering.from_sort_key((ordering.INSTANT, start - start % unit)) for start in starts if start is not None]
     writers = [each.id for each, start in zip(blocking, starts, strict=True) if start is None]
     if not writers:
         return Horizon(min(limits), processes, None)
     if pending is not None and {*pending.transactions} & {*writers}:
         return Horizon(None, processes, pending)
     value = (
-        None
-        if pending is None
-        else min([pending.value, *limits], key=lambda limit: ordering.to_sort_key(limit) or ())
+        None if pending is None else min([pending.value, *limits], key=lambda limit: ordering.to_sort_key(limit) or ())
     )
     return Horizon(value, processes, PendingBound(bound, writers))
 

@@ -26,9 +26,7 @@ class Keyset:
         self.keys = keys
 
     def order_by(self, *, reverse: bool = False) -> str:
-        return ", ".join(
-            f"{key.expression} {'ASC' if key.descending == reverse else 'DESC'}" for key in self.keys
-        )
+        return ", ".join(f"{key.expression} {'ASC' if key.descending == reverse else 'DESC'}" for key in self.keys)
 
     def to_position(self, values: Row) -> Position:
         """Turn the values that the driver returned for each `SortKey.select` into a position."""
@@ -67,9 +65,7 @@ class Keyset:
         pairs = self._pair(position)
         signs = ["<" if key.descending == forward else ">" for key, _ in pairs]
         last_sign = signs[-1] + "=" * inclusive
-        plain = all(
-            value is not None and not (key.nullable or key.operators or key.collated) for key, value in pairs
-        )
+        plain = all(value is not None and not (key.nullable or key.operators or key.collated) for key, value in pairs)
         if len(pairs) > 1 and self._db.row_comparisons and plain and len({*signs}) == 1:
             marks, values = zip(*(key.bind(value) for key, value in pairs), strict=True)
             columns = ", ".join(_operand(key) for key, _ in pairs)

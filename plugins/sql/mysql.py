@@ -176,9 +176,7 @@ _ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
     NO_TABLE: (Permanent, "source-missing", "check the name of the table"),
     **dict.fromkeys(_BAD_VALUE, (Permanent, "value", "")),
     **dict.fromkeys(_BAD_ROW, (Permanent, "refused", "")),
-    **dict.fromkeys(
-        (1053, 1158, 1159, 1160, 1161, 1317, 1927), (Retryable, "unreachable", "")
-    ),  # ended by the server
+    **dict.fromkeys((1053, 1158, 1159, 1160, 1161, 1317, 1927), (Retryable, "unreachable", "")),  # ended by the server
     1213: (Retryable, "conflict", "two transactions waited for each other"),
     1227: (Permanent, "permission", "ask for the privileges REPLICATION SLAVE and REPLICATION CLIENT"),
     1236: (Permanent, "source-changed", _LOG_GONE),
@@ -268,16 +266,10 @@ class Mysql(ServerDatabase):
         self._mariadb = "MariaDB" in self.connection.server_version
         exact = "utf8mb4_nopad_bin" if self._mariadb else "utf8mb4_bin"
         self.types = {**_TYPES, "name": f"VARCHAR(190) CHARACTER SET utf8mb4 COLLATE {exact}"}
-        limit = (
-            f"max_statement_time = {timeout}"
-            if self._mariadb
-            else f"max_execution_time = {timeout * 1000:.0f}"
-        )
+        limit = f"max_statement_time = {timeout}" if self._mariadb else f"max_execution_time = {timeout * 1000:.0f}"
         strict = "sql_mode = concat(@@sql_mode, ',STRICT_ALL_TABLES')"
         wait = max(1, int(self._lock_wait))
-        waits = (
-            f"innodb_lock_wait_timeout = {wait}, lock_wait_timeout = {wait}, net_read_timeout = {MAX_STALL}"
-        )
+        waits = f"innodb_lock_wait_timeout = {wait}, lock_wait_timeout = {wait}, net_read_timeout = {MAX_STALL}"
         await self.run(f"SET time_zone = '+00:00', {strict}, {limit}, {waits}")
         await self.run("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         [[self._max_packet]] = await self.rows("SELECT @@max_allowed_packet")
@@ -324,9 +316,7 @@ class Mysql(ServerDatabase):
     async def rows(self, statement: str, *values: Any) -> Sequence[Row]:
         return (await self.page(statement, values)).rows
 
-    async def page(
-        self, statement: str, values: Sequence[Any], long: Sequence[int] = (), most: int = 0
-    ) -> Page:
+    async def page(self, statement: str, values: Sequence[Any], long: Sequence[int] = (), most: int = 0) -> Page:
         from asyncmy.cursors import SSCursor
 
         rows: list[Row] = []
@@ -388,9 +378,7 @@ class Mysql(ServerDatabase):
         if any(column.key_type == "enum" for column in columns.values()):
             for column, declared, *_ in await self.rows(f"SHOW COLUMNS FROM {source}"):
                 if column in columns and columns[column].key_type == "enum":
-                    columns[column] = msgspec.structs.replace(
-                        columns[column], members=declared.count("','") + 1
-                    )
+                    columns[column] = msgspec.structs.replace(columns[column], members=declared.count("','") + 1)
         indexes, prefix_indexes = _indexes(await self.rows(f"SHOW INDEX FROM {source}"))
         primary = indexes.pop("PRIMARY", None)
         return Table(
@@ -415,9 +403,7 @@ class Mysql(ServerDatabase):
         digits = [*map(int, re.findall(r"\d+", kind)), 0][:2] if "(" in kind else [65, 30]
         if not kind.startswith("decimal"):
             return super().type_of(kind, in_key=in_key)
-        return (
-            f"DECIMAL({digits[0]},{digits[1]})" if digits <= [65, 30] and digits[1] <= 30 else _TYPES["text"]
-        )
+        return f"DECIMAL({digits[0]},{digits[1]})" if digits <= [65, 30] and digits[1] <= 30 else _TYPES["text"]
 
     def widened(self, table: str, column: Column, kind: str) -> str:
         null = "" if column.nullable else " NOT NULL"
@@ -432,9 +418,7 @@ class Mysql(ServerDatabase):
         same = " AND ".join(f"CAST({name} AS BINARY) <=> CAST(VALUES({name}) AS BINARY)" for name in keys)
         guard = f"{keys[0]} = IF(~{GUARD} + IF({same}, 0, {GUARD} + 1), {keys[0]}, NULL)"
         names = [self.quoted(name) for name in columns if name not in key]
-        return (
-            f"ON DUPLICATE KEY UPDATE {', '.join([guard, *(f'{name} = VALUES({name})' for name in names)])}"
-        )
+        return f"ON DUPLICATE KEY UPDATE {', '.join([guard, *(f'{name} = VALUES({name})' for name in names)])}"
 
     async def read_rules(self, schema: str | None, name: str) -> WriteRules:
         source = self.quoted(*filter(None, [schema, name]))
@@ -455,9 +439,7 @@ class Mysql(ServerDatabase):
         own, other = ("referenced_", "") if incoming else ("", "referenced_")
         return await self.rows(_FOREIGN_KEYS.format(own=own, other=other), schema, name)
 
-    async def copy_definition(
-        self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]
-    ) -> None:
+    async def copy_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         if not unchecked and await self.rows(_IS_ORDINARY, schema, name):
             source, place = (self.quoted(*filter(None, [schema, table])) for table in (name, copy))
             await self.define(f"CREATE TABLE {place} LIKE {source}")
@@ -487,15 +469,11 @@ class Mysql(ServerDatabase):
     async def _insert_rows(self, begin: str, columns: Sequence[Sequence[Any]], end: str) -> None:
         """Insert rows with statements that fit into max_allowed_packet. The server disconnects after a larger one."""
         count = len(columns[0])
-        upper_bound = 2 * len(to_json([begin, columns, end])) + 16 * count * len(
-            columns
-        )  # with escapes and prefixes
+        upper_bound = 2 * len(to_json([begin, columns, end])) + 16 * count * len(columns)  # with escapes and prefixes
         if upper_bound > self._max_packet and count > 1:
             await self._insert_rows(begin, [column[: count // 2] for column in columns], end)
             await self._insert_rows(begin, [column[count // 2 :] for column in columns], end)
-        elif upper_bound > self._max_packet or not (
-            self._mariadb and await self._in_bulk(begin, columns, end)
-        ):
+        elif upper_bound > self._max_packet or not (self._mariadb and await self._in_bulk(begin, columns, end)):
             rows = (f"({', '.join(map(self.connection.escape, row))})" for row in zip(*columns, strict=True))
             statement = f"{begin} {', '.join(rows)} {end}"
             if (size := len(statement.encode("utf-8", "surrogateescape")) + PACKET_HEADER) > self._max_packet:
@@ -532,9 +510,7 @@ class Mysql(ServerDatabase):
         if column.kind == "number" and int in types:
             return [None if value is None else float(value) for value in values]
         if int in types and types <= _WHOLE and max(filter(None, values), default=0) > INT64:
-            return [
-                None if value is None else str(value) for value in values
-            ]  # the driver would make it negative
+            return [None if value is None else str(value) for value in values]  # the driver would make it negative
         return as_text(column, values, types)
 
     def _column(self, field: Any) -> Column:
@@ -549,9 +525,7 @@ class Mysql(ServerDatabase):
         return Column(
             name=field.name,
             quoted=quoted,
-            select=f"({quoted} + 0e0)"
-            if code == FieldType.FLOAT
-            else quoted,  # its own text has six digits only
+            select=f"({quoted} + 0e0)" if code == FieldType.FLOAT else quoted,  # its own text has six digits only
             kind=kind,
             long=code in _LONG,
             room=_room(field),
@@ -605,9 +579,7 @@ class Mysql(ServerDatabase):
             return Permanent(f"{self.where}: {reason}", code="refused")
         lost = (Retryable, "unreachable", "") if number >= CLIENT else (Permanent, "query", "")
         kind, code, remedy = _ERRORS.get(number, lost)
-        return kind(
-            f"{self.where}: {shown(str(error.args[-1]))}" + (f"; {remedy}" if remedy else ""), code=code
-        )
+        return kind(f"{self.where}: {shown(str(error.args[-1]))}" + (f"; {remedy}" if remedy else ""), code=code)
 
 
 async def _connected(settings: dict[str, Any], access: Access) -> Any:

@@ -44,12 +44,8 @@ class Ownership:
 
     async def load(self) -> None:
         """Read the claims, and adopt the tables that version 1.0.0 has written. Call it outside of transactions."""
-        await self._fitter.fit(
-            OWNED, {field: [] for field in _FIELDS}, dict.fromkeys(_FIELDS, "text"), _FIELDS
-        )
-        filled = await self._state.rows(
-            TABLES, "name, staging"
-        )  # first, because `OPENED` is stored before these
+        await self._fitter.fit(OWNED, {field: [] for field in _FIELDS}, dict.fromkeys(_FIELDS, "text"), _FIELDS)
+        filled = await self._state.rows(TABLES, "name, staging")  # first, because `OPENED` is stored before these
         await self.refresh()
         if unclaimed := [row for row in filled if not self.has(row[0], Claim.OPENED)]:
             async with self._db.transaction():

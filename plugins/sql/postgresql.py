@@ -179,9 +179,7 @@ class Postgresql(ServerDatabase):
             return msgspec.structs.replace(key, arithmetic=not column.key_type.endswith('."oid"'))
         return msgspec.structs.replace(
             key,
-            cast=""
-            if column.key_type.startswith('"pg_catalog".')
-            else column.key_type,  # for a domain over an enum
+            cast="" if column.key_type.startswith('"pg_catalog".') else column.key_type,  # for a domain over an enum
             bind=lambda value: (f"{VALUE}::text::{column.key_type}", str(value)),
             operators=self._operators.get(column.key_type, ""),
         )
@@ -205,9 +203,7 @@ class Postgresql(ServerDatabase):
     async def rows(self, statement: str, *values: Any) -> Sequence[Row]:
         return (await self.page(statement, values)).rows
 
-    async def page(
-        self, statement: str, values: Sequence[Any], long: Sequence[int] = (), most: int = 0
-    ) -> Page:
+    async def page(self, statement: str, values: Sequence[Any], long: Sequence[int] = (), most: int = 0) -> Page:
         async with self._statement():
             if not long:
                 return Page(await self._connection.fetch(_numbered(statement), *values))
@@ -324,13 +320,9 @@ class Postgresql(ServerDatabase):
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
         own, other = ("confrelid", "conrelid") if incoming else ("conrelid", "confrelid")
-        return await self.rows(
-            _FOREIGN_KEYS.format(own=own, other=other), self.quoted(*filter(None, [schema, name]))
-        )
+        return await self.rows(_FOREIGN_KEYS.format(own=own, other=other), self.quoted(*filter(None, [schema, name])))
 
-    async def copy_definition(
-        self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]
-    ) -> None:
+    async def copy_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         """A serial column gets a sequence of its own, so that staged rows use up no numbers of the table.
 
         The copy is not partitioned, so a check refuses the rows for which the table has no partition.
@@ -355,9 +347,7 @@ class Postgresql(ServerDatabase):
 
     async def delete(self, table: str, where: Condition) -> None:
         """Without ONLY, the tables that inherit from this one would lose their rows too."""
-        [[ordinary]] = await self.rows(
-            f"SELECT relkind = 'r' FROM pg_class WHERE oid = {VALUE}::text::regclass", table
-        )
+        [[ordinary]] = await self.rows(f"SELECT relkind = 'r' FROM pg_class WHERE oid = {VALUE}::text::regclass", table)
         await super().delete(f"ONLY {table}" if ordinary else table, where)
 
     async def insert(
@@ -424,9 +414,7 @@ class Postgresql(ServerDatabase):
             kind, json = _AS_TEXT.get(of.name, ("text", None))
             select += "::text"
         long = of.name in ("text", "bytea", "json", "jsonb", "xml") or of.kind == "array"
-        compared = {"date": "timestamp", "integer": "bigint"}.get(
-            kind
-        )  # the ends of a range may lie between two dates
+        compared = {"date": "timestamp", "integer": "bigint"}.get(kind)  # the ends of a range may lie between two dates
         return Column(
             name=name,
             quoted=quoted,

@@ -54,16 +54,12 @@ class Publisher:
             if publication is Publication.DEFER:
                 return
             await state.move(run.run, run.shards, HELD, MOVING)
-            await self._transfer_rows(
-                tables, replaces=publication is Publication.REPLACE, first=before is None
-            )
+            await self._transfer_rows(tables, replaces=publication is Publication.REPLACE, first=before is None)
             if run.replaces and run.complete and self._on_delete != "keep":
                 await self._sweep()
             await state.move(run.run, run.shards, MOVING, SHOWN)
             await self._verifier.record_counts()
-            await state.put(
-                TARGETS, {"published_generation": run.generation, "published": run.run}, "task", "target"
-            )
+            await state.put(TARGETS, {"published_generation": run.generation, "published": run.run}, "task", "target")
         await self._clean_up()
 
     async def _transfer_rows(self, tables: Sequence[Row], *, replaces: bool, first: bool) -> None:
@@ -75,13 +71,9 @@ class Publisher:
         where, values = self._state.where(run=run.run, published=MOVING)
         shards = Condition(f"SELECT shard FROM {self._state.places[POSITIONS]} WHERE {where}", tuple(values))
         if replaces:
-            staged = names or await self._db.rows(
-                shards.text, *shards.values
-            )  # a direct upsert replaces nothing
+            staged = names or await self._db.rows(shards.text, *shards.values)  # a direct upsert replaces nothing
             if staged and run.complete and not first:
-                names |= {
-                    name for name in await self._list_tables() if self._ownership.has(name, Claim.PUBLISHED)
-                }
+                names |= {name for name in await self._list_tables() if self._ownership.has(name, Claim.PUBLISHED)}
             await self._transfer.replace(sorted(names), shards, first=first, key=run.key)
         else:
             await self._transfer.append(shards)
@@ -111,11 +103,7 @@ class Publisher:
         if run.replaces or before[0] != run.generation:
             return
         rows = await self._state.rows(POSITIONS, "shard, position, records, published", run=run.run)
-        lost = {
-            shard
-            for shard, position, records, place in rows
-            if position is None or (records and place == HELD)
-        }
+        lost = {shard for shard, position, records, place in rows if position is None or (records and place == HELD)}
         if not lost.isdisjoint(run.shards):
             raise Permanent(
                 f"{self._db.where}: run {run.run} was superseded by run {before[1]}, which was published first; "

@@ -70,9 +70,7 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
         return index if index is not None and (index.descending or index.collations) else None
 
 
-async def table(
-    db: Database, schema: str | None, name: str, key: Sequence[str], *, children: bool = True
-) -> Relation:
+async def table(db: Database, schema: str | None, name: str, key: Sequence[str], *, children: bool = True) -> Relation:
     """Describe a table or view.
 
     Args:
@@ -90,14 +88,10 @@ async def table(
         near = find_nearest_name(name, known)
         hint = f"did you mean {near}?" if near else f"it has: {', '.join(known) or 'none'}"
         raise Permanent(f"{db.where}: has no table {name!r}; {hint}", code="source-missing")
-    identifying = [
-        index.columns for index in (*found.indexes, *found.prefix_indexes) if index.unique and index.solid
-    ]
+    identifying = [index.columns for index in (*found.indexes, *found.prefix_indexes) if index.unique and index.solid]
     own = found.key or next(iter(identifying), ())
     if not key and not own:
-        raise Permanent(
-            f"{name}: has no primary key; set the option key to columns that order its rows", code="key"
-        )
+        raise Permanent(f"{name}: has no primary key; set the option key to columns that order its rows", code="key")
     identifying.append((db.hidden,))
     if not any({*columns} <= {*key} for columns in identifying):
         key = [*dict.fromkeys([*key, *own])]
@@ -111,9 +105,7 @@ async def table(
         indexes=found.indexes,
     )
     relation = _with_key(db, relation, [_ordering(db, relation, part) for part in key])
-    nullable = {
-        column.name for column, sort in zip(relation.key, relation.order, strict=True) if sort.nullable
-    }
+    nullable = {column.name for column, sort in zip(relation.key, relation.order, strict=True) if sort.nullable}
     solid = nullable.isdisjoint(own) or any({*columns} <= {*key} for columns in identifying)
     return replace(relation, unique_with_nulls=unique and solid)
 

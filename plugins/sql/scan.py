@@ -118,14 +118,10 @@ class Scan:
         """Read about `count` rows. Also return the position after which the next page begins, or None at the end."""
         order = self._keyset.order_by()
         if self._relation.unique:
-            page = await self._fetch(
-                self._select, self._within(low, end), f"ORDER BY {order} LIMIT {count}", BYTES
-            )
+            page = await self._fetch(self._select, self._within(low, end), f"ORDER BY {order} LIMIT {count}", BYTES)
             return page, self._position(page.rows[-1]) if page.cut or len(page.rows) == count else None
         while True:
-            following = next(
-                iter(await self._positions(low, end, f"{order} LIMIT 1 OFFSET {count - 1}")), None
-            )
+            following = next(iter(await self._positions(low, end, f"{order} LIMIT 1 OFFSET {count - 1}")), None)
             size = BYTES if count > 1 else BYTES * TIED_PAGES
             where = self._within(low, end if following is None else following)
             page = await self._fetch(self._select, where, f"ORDER BY {order}", size)
@@ -174,9 +170,7 @@ class Scan:
         return Portion(self._records(sound), end, rejected)
 
     def _records(self, rows: Sequence[Row]) -> list[Record]:
-        records: list[Record] = [
-            *map(dict, map(zip, repeat(self._names), rows))
-        ]  # a hidden column may follow
+        records: list[Record] = [*map(dict, map(zip, repeat(self._names), rows))]  # a hidden column may follow
         for name, json in self._fixed:
             for record in records:
                 if (value := record[name]) is not None:

@@ -40,9 +40,7 @@ class ServerDatabase(Database):
         self.where = str(access.place)
         self._access = access
         self._connect_timeout = access.place.connect_timeout or min(MAX_CONNECT, access.timeout + GRACE)
-        self._lock_wait = min(
-            MAX_LOCK_WAIT, access.timeout / 2
-        )  # shorter than `timeout`, whose error is permanent
+        self._lock_wait = min(MAX_LOCK_WAIT, access.timeout / 2)  # shorter than `timeout`, whose error is permanent
         self._interrupted = False
         """The last call was cancelled or has missed its deadline, so the server may still be working on it."""
 
@@ -63,9 +61,7 @@ class ServerDatabase(Database):
                 raise
             if deadline.expired():
                 remedy = "check the network and the server, or raise timeout if a statement needs longer"
-                raise Retryable(
-                    f"{self.where}: no answer within {seconds:g} s; {remedy}", code="unreachable"
-                ) from None
+                raise Retryable(f"{self.where}: no answer within {seconds:g} s; {remedy}", code="unreachable") from None
             raise self._error(error) from error
         self._interrupted = False
 

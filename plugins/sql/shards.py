@@ -70,9 +70,7 @@ class UpperBound(NamedTuple):
 async def inspect_key(db: Database, relation: Relation) -> bool:
     """Return whether the key is irregular (see `Relation.adapt`). Raises Permanent if the database cannot sort it."""
     for column, key in zip(relation.key, relation.order, strict=True):
-        if key.max_length and await holds(
-            db, relation, Condition(f"char_length({key.expression}) > {key.max_length}")
-        ):
+        if key.max_length and await holds(db, relation, Condition(f"char_length({key.expression}) > {key.max_length}")):
             raise Permanent(
                 f"{relation.name}: the key {column.name} is longer than {key.max_length} characters in some rows, "
                 f"which {db.name} does not sort correctly; choose another key",
@@ -81,8 +79,7 @@ async def inspect_key(db: Database, relation: Relation) -> bool:
     for key in relation.order:
         if key.untyped and not relation.unique:
             texts, numbers = (
-                Condition(f"typeof({key.expression}) IN ({types})")
-                for types in ("'text'", "'integer', 'real'")
+                Condition(f"typeof({key.expression}) IN ({types})") for types in ("'text'", "'integer', 'real'")
             )
             if await holds(db, relation, texts) and await holds(db, relation, numbers):
                 return True
@@ -204,9 +201,7 @@ def scan(
         horizon=span.horizon,
     )
     if (group := span.group) is not None:
-        rows = Scan(
-            db, one, one.order, narrow_to_group(db, one, column, group, span.latest), group.key_test()
-        )
+        rows = Scan(db, one, one.order, narrow_to_group(db, one, column, group, span.latest), group.key_test())
         return rows, None, functools.partial(row_filter.sift_group, group.value)
     order = [replace(db.sort_key(column), nullable=False), *one.order] if span.by == "field" else one.order
     where = _conditions(db, column, request, span, shard.covers) if native else []

@@ -110,9 +110,7 @@ class SqlSinkOptions(SqlOptions):
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
         if self.on_delete != "keep" and usage.mode != "upsert":
-            yield report_ignored(
-                "on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key"
-            )
+            yield report_ignored("on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key")
 
 
 class SqlSink(Sink[SqlSinkOptions]):
@@ -169,9 +167,7 @@ class SqlSink(Sink[SqlSinkOptions]):
     async def write(self, batch: Batch) -> None:
         size = self._writer.check(batch.records)
         if STREAM in self.options.table and not batch.stream:
-            raise Permanent(
-                "the records have no stream to name the table; set `stream` in [source]", code="options"
-            )
+            raise Permanent("the records have no stream to name the table; set `stream` in [source]", code="options")
         name = self.options.table.replace(STREAM, batch.stream)
         if not _is_table_name(name):
             raise Permanent(
@@ -273,9 +269,7 @@ class SqlSink(Sink[SqlSinkOptions]):
         the shards wait for each other.
         """
         context, state, db = self._context, self._state, await self._connected(self._context.task)
-        writes = [
-            write for name, some in self._pending.items() for write in await self._writer.prepare(name, some)
-        ]
+        writes = [write for name, some in self._pending.items() for write in await self._writer.prepare(name, some)]
         async with db.transaction():
             if search:
                 await state.rows(TARGETS, "run", db.lock)

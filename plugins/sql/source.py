@@ -66,9 +66,7 @@ class SqlSourceOptions(SqlOptions):
     table: Annotated[str | None, about("A table or view.", "orders")] = None
     schema: Annotated[
         str | None,
-        about(
-            "The schema of `table` (in MySQL, a database). Without `table`: collect all its tables.", "public"
-        ),
+        about("The schema of `table` (in MySQL, a database). Without `table`: collect all its tables.", "public"),
     ] = None
     exclude: Annotated[list[str], about("Tables of `schema` to leave out.", ["audit_*"])] = []
     query: Annotated[
@@ -88,15 +86,11 @@ class SqlSourceOptions(SqlOptions):
     def __post_init__(self) -> None:
         super().__post_init__()
         if (self.query is None) == (self.table is None and self.schema is None):
-            raise InvalidOption(
-                "table", "needs exactly one of table, schema and query", remedy="give one of them"
-            )
+            raise InvalidOption("table", "needs exactly one of table, schema and query", remedy="give one of them")
         if self.query is not None and not self.key:
             raise InvalidOption("key", "is missing", remedy="name a column of the query that orders its rows")
         if VALUE in (self.query or "") + (self.table or "") + (self.schema or ""):
-            raise InvalidOption(
-                "query" if self.query else "table", "contains a NUL character", remedy="remove it"
-            )
+            raise InvalidOption("query" if self.query else "table", "contains a NUL character", remedy="remove it")
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
@@ -160,9 +154,7 @@ class SqlSource(Source[SqlSourceOptions]):
                 plans.append(msgspec.structs.replace(plan, key=key))
         return plans
 
-    async def _plan_relation(
-        self, one: Relation, request: CollectRequest, bound: UpperBound | None
-    ) -> list[ShardPlan]:
+    async def _plan_relation(self, one: Relation, request: CollectRequest, bound: UpperBound | None) -> list[ShardPlan]:
         db = await self._connected()
         if bound is None or request.since is None:
             return await plan_shards(db, one, request)
@@ -174,16 +166,12 @@ class SqlSource(Source[SqlSourceOptions]):
             await self.context.alert(boundary.describe_loss(one.name, request.since.field), critical=True)
         return plans
 
-    async def _find_bound(
-        self, relations: list[Relation], request: CollectRequest, since: Since
-    ) -> UpperBound:
+    async def _find_bound(self, relations: list[Relation], request: CollectRequest, since: Since) -> UpperBound:
         """Fix the upper bound of an incremental run. All tables share it, because they share the cursor."""
         db, latest = await self._connected(), find_future_limit(self.context.clock())
         values = []
         for one in relations:
-            paged = not is_native(
-                one.column(since.field)
-            )  # then the search pages through the rows by their key
+            paged = not is_native(one.column(since.field))  # then the search pages through the rows by their key
             adapted = one.adapt(irregular=paged and await inspect_key(db, one), index_order=True)
             values.append(await find_max_value(db, adapted, request, since, latest))
         top = functools.reduce(ordering.pick_higher, values)
@@ -260,9 +248,7 @@ class SqlSource(Source[SqlSourceOptions]):
     async def _table_of_schema(self, name: str) -> Relation:
         """Tables that inherit from this one are collected on their own, so their rows are left out here."""
         options = self.options
-        return await relation.table(
-            await self._connected(), options.schema, name, options.keys, children=False
-        )
+        return await relation.table(await self._connected(), options.schema, name, options.keys, children=False)
 
     async def _relation_of(self, shard: str) -> Relation:
         """What the shard with this key reads."""
@@ -279,9 +265,7 @@ class SqlSource(Source[SqlSourceOptions]):
 def _check_several(relations: list[Relation], request: CollectRequest) -> None:
     """Raises Permanent if one cursor or range cannot stand for several tables."""
     if request.range is not None:
-        raise Permanent(
-            "a range of several tables cannot be recorded; set table, in one task for each", code="range"
-        )
+        raise Permanent("a range of several tables cannot be recorded; set table, in one task for each", code="range")
     if request.since is None:
         return
     field = request.since.field

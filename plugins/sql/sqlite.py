@@ -173,9 +173,7 @@ class Sqlite(Database):
         )
         indexes = []
         for _, index, unique, _, partial in listed:
-            parts = [
-                row[2:5] for row in await self.rows(f"PRAGMA index_xinfo({self.quoted(index)})") if row[5]
-            ]
+            parts = [row[2:5] for row in await self.rows(f"PRAGMA index_xinfo({self.quoted(index)})") if row[5]]
             names = tuple(part for part, _, _ in parts)
             if not partial and None not in names:
                 descending = tuple(part for part, downwards, _ in parts if downwards)
@@ -208,9 +206,7 @@ class Sqlite(Database):
     async def read_rules(self, schema: str | None, name: str) -> WriteRules:  # noqa: ARG002 -- a file has one schema
         columns = await self.rows(f"PRAGMA table_xinfo({self.quoted(name)})")
         indexes = await self.rows(f"PRAGMA index_list({self.quoted(name)})")
-        has_alias = all(
-            index[3] != "pk" for index in indexes
-        )  # then the primary key is the rowid, and counts itself
+        has_alias = all(index[3] != "pk" for index in indexes)  # then the primary key is the rowid, and counts itself
         rows = [
             (column, not_null, default is not None or (key and has_alias), hidden > 1, False)
             for _, column, _, not_null, default, key, hidden in columns
@@ -238,9 +234,7 @@ class Sqlite(Database):
         unchecked: Sequence[str],  # noqa: ARG002 -- its triggers set no columns
     ) -> None:
         """The copy has the foreign keys too, but the connections that write into it do not enforce them."""
-        statement = (
-            f"SELECT sql FROM sqlite_master WHERE tbl_name = {VALUE} AND sql IS NOT NULL ORDER BY rowid"
-        )
+        statement = f"SELECT sql FROM sqlite_master WHERE tbl_name = {VALUE} AND sql IS NOT NULL ORDER BY rowid"
         async with self.transaction():
             for number, (definition,) in enumerate(await self.rows(statement, name)):
                 if head := _CREATE_TABLE.match(definition):
@@ -270,14 +264,10 @@ class Sqlite(Database):
     ) -> None:
         into = self.insert_into(self.quoted(table), ", ".join(map(self.quoted, columns)))
         statement = f"{into} VALUES ({', '.join('?' * len(columns))}) {on_conflict}"
-        await self._in_thread(
-            lambda db: db.executemany(statement, zip(*columns.values(), strict=True)).close()
-        )
+        await self._in_thread(lambda db: db.executemany(statement, zip(*columns.values(), strict=True)).close())
 
     def may_refuse(self, records: Sequence[Record], text: bytes) -> bool:
-        return has_long_numbers(text) and any(
-            _is_large(value) for record in records for value in record.values()
-        )
+        return has_long_numbers(text) and any(_is_large(value) for record in records for value in record.values())
 
     def refusal(self, value: Any, text: bytes) -> str:  # noqa: ARG002 -- for others
         remedy = 'give the field the type "text" with the transform fields'
@@ -337,9 +327,7 @@ class Sqlite(Database):
         """SQLite takes no descriptor, and follows links. So ask it which file it has opened."""
         if Path(db.execute("PRAGMA database_list").fetchone()[2]) != self._file:
             db.close()
-            raise Permanent(
-                f"{self.where}: became a link while it was opened; use the file itself", code="path"
-            )
+            raise Permanent(f"{self.where}: became a link while it was opened; use the file itself", code="path")
 
     def _close(self) -> None:
         with self._busy:

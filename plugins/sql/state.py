@@ -81,9 +81,7 @@ class State:
     async def _create(self) -> None:
         for name, columns in _COLUMNS.items():
             kinds = {kind: self._db.types[kind] for kind in ("name", "text", "integer")}
-            await self._db.define(
-                f"CREATE TABLE IF NOT EXISTS {self.places[name]} ({columns.format(**kinds)})"
-            )
+            await self._db.define(f"CREATE TABLE IF NOT EXISTS {self.places[name]} ({columns.format(**kinds)})")
 
     async def open(self, context: SinkContext) -> tuple[int, str] | None:
         """Claim the target for this run. Returns the run published last. Raises Permanent if a newer run has it."""
@@ -131,9 +129,7 @@ class State:
             return None
         position, records, high = rows[0]
         return (
-            Stored()
-            if position is None
-            else Stored(msgspec.json.decode(position), records, msgspec.json.decode(high))
+            Stored() if position is None else Stored(msgspec.json.decode(position), records, msgspec.json.decode(high))
         )
 
     async def store(self, run: str, shard: str, stored: Stored, place: int) -> None:

@@ -35,9 +35,7 @@ class Transfer:
         for name, staging in tables:
             if staging and (table := await self._fitter.table(staging)) is not None:
                 written = self._ownership.get_columns(name, Claim.WROTE)
-                if columns := [
-                    column for field, column in by_name(self._db, table).items() if field in written
-                ]:
+                if columns := [column for field, column in by_name(self._db, table).items() if field in written]:
                     await self._fitter.extend(name, columns, await self._ownership.find_fixed_columns(name))
                     self._staged[name] = (staging, columns)
 
@@ -47,9 +45,7 @@ class Transfer:
         for name in await find_references(self._fitter, names) if len(names) > 1 else names:
             await self._insert(name, shards, ())
 
-    async def replace(
-        self, names: Sequence[str], shards: Condition, *, first: bool, key: Sequence[str]
-    ) -> None:
+    async def replace(self, names: Sequence[str], shards: Condition, *, first: bool, key: Sequence[str]) -> None:
         """Replace the rows of these tables by their staged rows, if any. `first`: the task's first published run.
 
         `key`: that of an upsert, which may share a table. It cannot tell its own rows from the others there, so it
@@ -71,9 +67,7 @@ class Transfer:
 
     async def sweep(self, names: Sequence[str], *, task: str, run: str, on_delete: OnDelete) -> None:
         """Delete or mark the rows that earlier runs wrote and this run has not seen."""
-        noted_keys = {
-            name: table for name in names if (table := await self._fitter.table(keys_of(task, name)))
-        }
+        noted_keys = {name: table for name in names if (table := await self._fitter.table(keys_of(task, name)))}
         existing = [name for name in noted_keys if await self._fitter.table(name) is not None]
         for name, references in reversed((await find_references(self._fitter, existing)).items()):
             place, noted = self._fitter.place(name), self._fitter.place(keys_of(task, name))
@@ -95,9 +89,7 @@ class Transfer:
                 code="table-taken",
             )
 
-    async def _delete_replaced(
-        self, name: str, keys: Sequence[ForeignKey], shards: Condition
-    ) -> Sequence[str]:
+    async def _delete_replaced(self, name: str, keys: Sequence[ForeignKey], shards: Condition) -> Sequence[str]:
         """Delete the rows of earlier runs.
 
         Rows that the run brings again stay and are updated in place, if other rows refer to them or if they have
@@ -124,13 +116,9 @@ class Transfer:
         """
         table, rules = await self._fitter.table(name), await self._fitter.read_rules(name)
         assert table is not None
-        own = self._ownership.get_columns(name, Claim.WROTE) | self._ownership.get_columns(
-            name, Claim.CREATED
-        )
+        own = self._ownership.get_columns(name, Claim.WROTE) | self._ownership.get_columns(name, Claim.CREATED)
         has_others = any(self._db.folded(field) not in own for field in {*table.columns} - rules.generated)
-        if (has_others and rules.unique_indexes <= 1) or await find_referring_table(
-            self._db, keys, EVERY_ROW
-        ):
+        if (has_others and rules.unique_indexes <= 1) or await find_referring_table(self._db, keys, EVERY_ROW):
             columns = await self._match_columns(name)
             candidates = [table.key, *(index.columns for index in table.indexes if index.unique)]
             return next((names for names in candidates if names and {*names} <= {*columns}), ())
@@ -148,9 +136,7 @@ class Transfer:
         staged = Condition(self._select_staged(name, shards), shards.values)
         recursive = any(each.parent == each.child for each in keys)
         checkable = all({*each.columns} <= {*columns} for each in keys)
-        async with (
-            db.suspend_foreign_keys() if recursive and checkable else contextlib.nullcontext() as suspended
-        ):
+        async with db.suspend_foreign_keys() if recursive and checkable else contextlib.nullcontext() as suspended:
             await db.run(f"{into} {rows} {end}", *shards.values)
         for each in keys if suspended else ():
             await check_foreign_key(db, each, staged)
@@ -195,9 +181,7 @@ async def _note_erased(db: Database, state: State, name: str, rows: Condition, c
     await state.note_deleted(name, count)
     for (run,) in await state.rows(TABLES, "run", staging=name):
         column = db.quoted(SHARD)
-        for shard, erased in await db.rows(
-            f"SELECT {column}, COUNT(*) {rows.text} GROUP BY {column}", *rows.values
-        ):
+        for shard, erased in await db.rows(f"SELECT {column}, COUNT(*) {rows.text} GROUP BY {column}", *rows.values):
             lower = f"UPDATE {{table}} SET records = records - {erased:d} WHERE published = {HELD}"
             await state.change(POSITIONS, lower, run=run, shard=shard)
 

@@ -32,9 +32,7 @@ class Verifier:
         identities = await self._state.rows(IDENTITIES, "identity")
         targets = await self._state.rows(TARGETS, "published_generation, published")
         generation, run = targets[0] if targets else (None, None)
-        return SinkHistory(
-            identity=identities[0][0] if identities else "", generation=generation or 0, run=run or ""
-        )
+        return SinkHistory(identity=identities[0][0] if identities else "", generation=generation or 0, run=run or "")
 
     async def write_identity(self, identity: str) -> None:
         async with self._db.transaction():
@@ -91,21 +89,15 @@ class Verifier:
     ) -> Mapping[str, Position]:
         wanted = set(shards)
         async with self._db.transaction():
-            await (
-                self._state.published()
-            )  # locks out commits, and a publish that would drop the staging tables
+            await self._state.published()  # locks out commits, and a publish that would drop the staging tables
             rows = await self._state.rows(POSITIONS, "shard, position, records, published", run=context.run)
             held = {row[0]: row[2] for row in rows if row[0] in wanted and row[2] and row[3] == HELD}
             positions = {row[0]: msgspec.json.decode(row[1]) for row in rows if row[0] in wanted and row[1]}
-            if (
-                context.mode == "upsert" or not held
-            ):  # records with the same key share a row, so counts prove nothing
+            if context.mode == "upsert" or not held:  # records with the same key share a row, so counts prove nothing
                 return positions
             staging = await self._find_filled(context.run)
             staged = await self._count_staged(staging)
-            damaged = {
-                shard for shard, count in held.items() if shard in positions and staged[shard] != count
-            }
+            damaged = {shard for shard, count in held.items() if shard in positions and staged[shard] != count}
             for shard in sorted(damaged) if discard else ():
                 await self._discard(context.run, shard, staging)
         return {shard: position for shard, position in positions.items() if shard not in damaged}
@@ -119,9 +111,7 @@ class Verifier:
         if context.mode != "upsert" or context.consumed:
             return
         run, values = self._state.where(run=context.run)
-        committed = (
-            f"FROM {self._state.places[POSITIONS]} WHERE {run} AND records > 0 AND position IS NOT NULL"
-        )
+        committed = f"FROM {self._state.places[POSITIONS]} WHERE {run} AND records > 0 AND position IS NOT NULL"
         if not await self._db.rows(f"SELECT 1 {committed} LIMIT 1", *values):
             return
         for table in await self._find_filled(context.run):
@@ -133,17 +123,13 @@ class Verifier:
 
     async def _find_filled(self, run: str) -> list[str]:
         """Return the quoted names of the existing tables into which the run writes."""
-        names = [
-            staging or name for name, staging in await self._state.rows(TABLES, "name, staging", run=run)
-        ]
+        names = [staging or name for name, staging in await self._state.rows(TABLES, "name, staging", run=run)]
         return [self._fitter.place(name) for name in names if await self._fitter.table(name)]
 
     async def _count_staged(self, staging: Sequence[str]) -> Counter[str]:
         column, counts = self._db.quoted(SHARD), Counter[str]()
         for table in staging:
-            for shard, count in await self._db.rows(
-                f"SELECT {column}, COUNT(*) FROM {table} GROUP BY {column}"
-            ):
+            for shard, count in await self._db.rows(f"SELECT {column}, COUNT(*) FROM {table} GROUP BY {column}"):
                 counts[shard] += count
         return counts
 

@@ -218,9 +218,7 @@ class Writer:
                 changed |= await self._fitter.widen(destination.table, values, fixed)
         return changed
 
-    async def _prepare_rows(
-        self, name: str, records: Sequence[Record], hints: Mapping[str, str]
-    ) -> list[Write]:
+    async def _prepare_rows(self, name: str, records: Sequence[Record], hints: Mapping[str, str]) -> list[Write]:
         """Return the writes that insert or update these records.
 
         A field that the task has written before and that a record lacks becomes NULL. If its column is NOT NULL and has
@@ -233,20 +231,14 @@ class Writer:
             write = _keep_last_of_each(write, self._key)
         table = await self._fit(name, write.values, hints)
         if notes_keys := bool(self._key) and self._on_delete != "keep" and CHANGE not in write.values:
-            await self._fitter.keys(
-                keys_of(self._context.task, name), self._destinations[name].table, self._key, RUN
-            )
+            await self._fitter.keys(keys_of(self._context.task, name), self._destinations[name].table, self._key, RUN)
         rules, columns = await self._fitter.read_rules(name), by_name(self._db, table)
         given = {self._db.folded(field): field for field in write.values}
         written = self._ownership.get_columns(name, Claim.WROTE)
-        fields = {
-            given.get(field, column.name): column for field, column in columns.items() if field in written
-        }
+        fields = {given.get(field, column.name): column for field, column in columns.items() if field in written}
         values = {field: write.values.get(field, [None] * len(write.records)) for field in fields}
         write = Write(name, write.records, values, notes_keys=notes_keys)
-        optional = [
-            field for field, column in fields.items() if column.name in rules.not_null & rules.defaulted
-        ]
+        optional = [field for field, column in fields.items() if column.name in rules.not_null & rules.defaulted]
         return _group_by_fields(write, [field for field in optional if None in values[field]])
 
     async def _fit(self, name: str, values: Values, hints: Mapping[str, str]) -> Table:
@@ -282,9 +274,7 @@ class Writer:
         """
         rules, unwritten = await self._fitter.read_rules(name), self._find_unwritten(name, table)
         if not (rules.has_triggers and (unwritten & rules.not_null) - rules.defaulted - rules.generated):
-            corrected = [
-                column for column in {*table.columns} - unwritten if column.lower() in rules.assigned
-            ]
+            corrected = [column for column in {*table.columns} - unwritten if column.lower() in rules.assigned]
             await self._fitter.copy_definition(name, self._destinations[name].table, corrected)
 
     async def _choose_check(self, name: str, staging: Table) -> None:
@@ -388,9 +378,7 @@ class Writer:
             return  # the table does not exist yet
         groups: dict[tuple[Any, ...], list[list[Any]]] = {}
         for record in write.records:
-            notes = [
-                field for field in (CHANGE, CHANGED_AT) if field in columns and self._on_delete == "keep"
-            ]
+            notes = [field for field in (CHANGE, CHANGED_AT) if field in columns and self._on_delete == "keep"]
             changes = tuple((field, record[field]) for field in notes if record.get(field) is not None)
             groups.setdefault(changes, []).append([record[field] for field in self._key])
         for changes, keys in groups.items():
@@ -402,9 +390,7 @@ class Writer:
                 elif self._on_delete == "soft_delete":
                     await db.run(*marking(db, place, where.text), *where.values)
                 else:
-                    bound = {
-                        columns[field].quoted: db.bound(columns[field], value) for field, value in changes
-                    }
+                    bound = {columns[field].quoted: db.bound(columns[field], value) for field, value in changes}
                     listed = ", ".join(f"{column} = {mark}" for column, (mark, _) in bound.items())
                     values = [value for _, value in bound.values()]
                     await db.run(f"UPDATE {place} SET {listed} WHERE {where.text}", *values, *where.values)
@@ -421,9 +407,7 @@ class Writer:
                 values = [*map(_to_integer, values)]
             return self._db.encode(column, values)
         except (TypeError, ValueError, OverflowError) as error:
-            raise Permanent(
-                f"the column {column.name!r} holds {column.kind} values: {error}", code="value"
-            ) from None
+            raise Permanent(f"the column {column.name!r} holds {column.kind} values: {error}", code="value") from None
 
 
 def keys_of(task: str, table: str) -> str:
@@ -434,9 +418,7 @@ def keys_of(task: str, table: str) -> str:
 
 def marking(db: Database, place: str, where: str) -> tuple[str, Any]:
     """The statement that marks rows as deleted, and its first value."""
-    column = Column(
-        name=DELETED_AT, quoted=db.quoted(DELETED_AT), select="", kind="timestamp", type="timestamptz"
-    )
+    column = Column(name=DELETED_AT, quoted=db.quoted(DELETED_AT), select="", kind="timestamp", type="timestamptz")
     mark, now = db.bound(column, datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"))
     return f"UPDATE {place} SET {column.quoted} = {mark} WHERE {column.quoted} IS NULL AND ({where})", now
 
@@ -453,9 +435,7 @@ def _to_integer(value: Any) -> Any:
     return int(value)
 
 
-def _sort_changes(
-    records: list[Record], key: Sequence[str]
-) -> tuple[list[Record], list[Record], list[Record]]:
+def _sort_changes(records: list[Record], key: Sequence[str]) -> tuple[list[Record], list[Record], list[Record]]:
     """Divide records into the last values of rows that were deleted afterwards, those deletions, and current rows.
 
     The current rows are written last, because the database may take the key of one for the key of a deleted row.

@@ -33,9 +33,7 @@ CREATE VIEW IF NOT EXISTS records AS SELECT record FROM written WHERE published;
 class SinkOptions(PluginOptions, kw_only=True):
     """The keys of `[sink]` next to `plugin`."""
 
-    path: Annotated[
-        str, about("The SQLite file, below a root. Its view `records` has the records.", "out/starter.db")
-    ]
+    path: Annotated[str, about("The SQLite file, below a root. Its view `records` has the records.", "out/starter.db")]
 
 
 class StarterSink(Sink[SinkOptions]):
@@ -74,9 +72,7 @@ class StarterSink(Sink[SinkOptions]):
                 raise PositionMoved(position)
             rows = [(*self._shard, self._generation, to_json(record).decode()) for record in records]
             self._db.executemany("INSERT INTO written VALUES (?, ?, ?, ?, 0, ?)", rows)
-            self._db.execute(
-                "REPLACE INTO positions VALUES (?, ?, ?, ?)", (*self._shard, json.dumps(to.position))
-            )
+            self._db.execute("REPLACE INTO positions VALUES (?, ?, ?, ?)", (*self._shard, json.dumps(to.position)))
 
     async def publish(self, run: RunSummary) -> None:
         """Make the records of a run visible at once. They replace older ones if the run or a changed task says so.
@@ -90,9 +86,7 @@ class StarterSink(Sink[SinkOptions]):
                 old = "DELETE FROM written WHERE task = ? AND (generation < ? OR (? AND run < ?))"
                 self._db.execute(old, (run.task, run.generation, run.replaces, run.run))
             shards = [(run.task, run.run, shard) for shard in run.shards]
-            self._db.executemany(
-                "UPDATE written SET published = 1 WHERE (task, run, shard) = (?, ?, ?)", shards
-            )
+            self._db.executemany("UPDATE written SET published = 1 WHERE (task, run, shard) = (?, ?, ?)", shards)
 
     async def shutdown(self) -> None:
         """Close connections here. It may be called twice."""

@@ -78,9 +78,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
         ),
     ] = {}
     mask_key: Annotated[Secret, about("The key of `hash`.", {"secret": "MASK_KEY"})] = ""
-    set: Annotated[
-        dict[str, Any], about("Fields that have the same value in every record.", {"shop": "berlin"})
-    ] = {}
+    set: Annotated[dict[str, Any], about("Fields that have the same value in every record.", {"shop": "berlin"})] = {}
     stream: Annotated[str, about("Change only the records of this stream, such as a table.", "orders")] = ""
 
     def __post_init__(self) -> None:
@@ -105,9 +103,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.null and not self.types:
-            yield report_ignored(
-                "null", "without types", 'name its fields there, such as types = { note = "text" }'
-            )
+            yield report_ignored("null", "without types", 'name its fields there, such as types = { note = "text" }')
 
     @property
     def conditions(self) -> list[str]:
@@ -144,9 +140,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
         if old != name and name not in self.rename:
             raise InvalidOption(option, f"{name!r} is still called {old!r} here", remedy=f"write {old!r}")
         if option in ("types", "mask") and self.renamed(name) in self.set:
-            raise InvalidOption(
-                option, f"{name!r} has a value from set", remedy="remove it here, or from set"
-            )
+            raise InvalidOption(option, f"{name!r} has a value from set", remedy="remove it here, or from set")
         if self.renamed(name) is None:
             remedy = "add it to keep" if self.keep else "remove it from drop"
             raise InvalidOption(option, f"{name!r} is dropped", remedy=f"{remedy}, or remove it here")
@@ -162,8 +156,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         options = self.options
         self._conditions = [condition(text) for text in options.conditions]
         self._changes: list[tuple[str, Change]] = [
-            (name, conversion(kind, options.formats.get(name), options.null))
-            for name, kind in options.types.items()
+            (name, conversion(kind, options.formats.get(name), options.null)) for name, kind in options.types.items()
         ]
         for name, kind in options.mask.items():
             self._changes.append((name, functools.partial(_each, mask(kind, options.mask_key))))
@@ -188,9 +181,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         if faults:
             made = [record for number, record in enumerate(made) if number not in faults]
         rejected = [Rejected(records[number], reason, "field") for number, reason in sorted(faults.items())]
-        return msgspec.structs.replace(
-            batch, records=made, rejected=rejected, fields=self._kinds(batch.fields)
-        )
+        return msgspec.structs.replace(batch, records=made, rejected=rejected, fields=self._kinds(batch.fields))
 
     def _check_objects(self, records: Iterable[Record]) -> None:
         """Raises Permanent if a name leads into an object: a mask must never miss its field."""

@@ -95,9 +95,7 @@ def conversion(kind: Type, layout: str | None, null: Collection[str]) -> Callabl
     return functools.partial(_converted, change, _DONE.get(kind, frozenset()) | {type(None)}, nothing)
 
 
-def _converted(
-    change: Cast, done: frozenset[type], nothing: frozenset[str], values: Sequence[Any]
-) -> list[Any]:
+def _converted(change: Cast, done: frozenset[type], nothing: frozenset[str], values: Sequence[Any]) -> list[Any]:
     """Nulls do not reach the cast: without them it converts whole columns, in a fraction of the time."""
     values = [None if isinstance(value, str) and value in nothing else value for value in values]
     texts = [to_text(value) for value in values if type(value) not in done]

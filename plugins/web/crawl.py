@@ -55,9 +55,7 @@ PAUSE = 1.0
 """Seconds between a failed request and its retry."""
 PROBES = 10
 """How many missing pages are requested to see whether a site that has shrunk has really removed them."""
-REMEDY = (
-    "To accept a smaller result once, use `collect state reset`; to tolerate such losses, set max_lost_pages"
-)
+REMEDY = "To accept a smaller result once, use `collect state reset`; to tolerate such losses, set max_lost_pages"
 _decode_page = msgspec.msgpack.Decoder(Page).decode
 
 
@@ -112,11 +110,7 @@ def _find_last_crawl(request: CollectRequest, key: str) -> str | list[Position] 
         return request.source_state.get("crawl")
     if not request.replaced_positions:
         return [None]
-    return [
-        position
-        for old, position in request.replaced_positions.items()
-        if old == key or _digest("") in (old, key)
-    ]
+    return [position for old, position in request.replaced_positions.items() if old == key or _digest("") in (old, key)]
 
 
 class _Visit(NamedTuple):
@@ -213,9 +207,7 @@ class _Crawl:
         if losses.count <= allowed and losses.halved and len(losses.missing) > allowed:
             for url in losses.missing[:: -(-len(losses.missing) // PROBES)]:
                 if not _is_gone(await self._visitor.visit(url, start=False)):
-                    losses.reasons[url] = (
-                        "it has no record now, and less than half as many pages as before have one"
-                    )
+                    losses.reasons[url] = "it has no record now, and less than half as many pages as before have one"
                     losses.count = len(losses.missing)
                     break
         if losses.count > allowed:
@@ -324,9 +316,7 @@ class _Crawl:
             self._leave_out(url, Dropped("redirect to itself", example=url))
             return
         if leads_to_login(url, target):
-            reason = (
-                f"{url} redirects to the login page {target.partition('?')[0]}; check headers, or set exclude"
-            )
+            reason = f"{url} redirects to the login page {target.partition('?')[0]}; check headers, or set exclude"
             self._leave_out(url, Permanent(reason, code="login"))
             return
         if not (target and self._scope.has_site(target)):

@@ -46,9 +46,7 @@ _TIMES = {"published": "timestamp", "updated": "timestamp"}
 
 class FeedOptions(PluginOptions, kw_only=True):
     url: Annotated[str, about("The feed.", "https://example.org/feed.xml")]
-    headers: Annotated[
-        dict[str, MaybeSecret], about("Headers.", {"Authorization": {"secret": "API_TOKEN"}})
-    ] = {}
+    headers: Annotated[dict[str, MaybeSecret], about("Headers.", {"Authorization": {"secret": "API_TOKEN"}})] = {}
     timeout: Annotated[float, about("Seconds for the request.", 60, gt=0)] = 30.0
     max_bytes: Annotated[int, about("The largest feed.", 50_000_000, ge=1, le=LARGEST)] = 16 << 20
     stream: Annotated[str, about("A label for the records.", "news")] = ""
@@ -125,16 +123,11 @@ def _marked(entries: Sequence[Record]) -> dict[str, Record]:
 def _valid(references: re.Match[bytes]) -> bytes:
     """Some feeds write an emoji as a UTF-16 surrogate pair. feedparser fails on those."""
     numbers = (
-        int(text[1:], 16) if text[:1] == b"x" else int(text)
-        for text in references[0].lower()[2:-1].split(b";&#")
+        int(text[1:], 16) if text[:1] == b"x" else int(text) for text in references[0].lower()[2:-1].split(b";&#")
     )
     text = "".join(chr(number) if number <= sys.maxunicode else "\ufffd" for number in numbers)
     joined = text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
-    return (
-        references[0]
-        if joined == text and "\ufffd" not in text
-        else b"".join(b"&#%d;" % ord(one) for one in joined)
-    )
+    return references[0] if joined == text and "\ufffd" not in text else b"".join(b"&#%d;" % ord(one) for one in joined)
 
 
 def _entries(answer: Answer) -> list[Record]:
@@ -144,15 +137,11 @@ def _entries(answer: Answer) -> list[Record]:
     headers = {"content-type": answer.headers.get("Content-Type", "application/xml")}
     parsed = feedparser.parse(io.BytesIO(_REFERENCES.sub(_valid, answer.body)), response_headers=headers)
     if not parsed.get("version"):
-        raise Retryable(
-            f"{answer.request}: no RSS or Atom feed; check url: {answer.excerpt}", code="unreadable"
-        )
+        raise Retryable(f"{answer.request}: no RSS or Atom feed; check url: {answer.excerpt}", code="unreadable")
     if parsed.bozo and not _END.search(answer.body[-4096:].replace(b"\0", b"")):
         raise Retryable(f"{answer.request}: the feed is cut off", code="unreadable")
     if len(parsed.entries) > MOST:
-        raise Permanent(
-            f"{answer.request}: more than {MOST} entries; read it with the plugin http", code="page-size"
-        )
+        raise Permanent(f"{answer.request}: more than {MOST} entries; read it with the plugin http", code="page-size")
     return [_record(dict(entry), parsed.feed.get("title"), answer.url) for entry in parsed.entries]
 
 
@@ -185,6 +174,4 @@ def _time(parsed: time.struct_time | None) -> str | None:
 
 
 def _hash(value: object) -> str:
-    return base64.urlsafe_b64encode(
-        hashlib.blake2b(msgspec.json.encode(value), digest_size=6).digest()
-    ).decode()
+    return base64.urlsafe_b64encode(hashlib.blake2b(msgspec.json.encode(value), digest_size=6).digest()).decode()

@@ -117,12 +117,7 @@ def _find_replaced_pages(before: Results, now: Results) -> dict[str, str]:
     known = {result.detail for result in before.values() if result.kind in RECORDED}
     changed = defaultdict(list)
     for url, result in now.items():
-        if (
-            result.kind in RECORDED
-            and result.detail not in known
-            and url in before
-            and before[url].kind in RECORDED
-        ):
+        if result.kind in RECORDED and result.detail not in known and url in before and before[url].kind in RECORDED:
             changed[result.detail].append(url)
     return {
         url: f"it is one of {len(urls)} pages that now have the same title and fields"

@@ -43,17 +43,11 @@ class CrawlOptions(PluginOptions, kw_only=True):
         ),
     ] = {}
     links: Annotated[bool, about("Add the field `links`: all URLs that the page links to.", True)] = False
-    canonical: Annotated[
-        bool, about("Leave out a page that is a duplicate of its canonical page.", False)
-    ] = True
+    canonical: Annotated[bool, about("Leave out a page that is a duplicate of its canonical page.", False)] = True
     robots: Annotated[bool, about("Obey robots.txt, and `noindex` and `nofollow` in pages.", False)] = True
-    concurrency: Annotated[
-        int, about("Requests at once to each host, up to 16.", 1, ge=1, le=CONNECTIONS_PER_HOST)
-    ] = 4
+    concurrency: Annotated[int, about("Requests at once to each host, up to 16.", 1, ge=1, le=CONNECTIONS_PER_HOST)] = 4
     delay: Annotated[float, about("Seconds between two requests to a host.", 0.5, ge=0)] = 0.0
-    user_agent: Annotated[str, about("The name of the crawler, also for robots.txt.", "examplebot")] = (
-        "collect-node"
-    )
+    user_agent: Annotated[str, about("The name of the crawler, also for robots.txt.", "examplebot")] = "collect-node"
     headers: Annotated[
         dict[str, MaybeSecret],
         about("Headers. Only the servers of `urls` get them.", {"Accept-Language": "de"}),
@@ -76,8 +70,6 @@ class CrawlOptions(PluginOptions, kw_only=True):
                 raise InvalidOption(field, "must begin with / or *", remedy=f'{field} = ["/docs/*"]')
         for name, selector in self.fields.items():
             if name in ("url", "depth"):
-                raise InvalidOption(
-                    "fields", f"every record has {name!r} already", remedy="choose another name"
-                )
+                raise InvalidOption("fields", f"every record has {name!r} already", remedy="choose another name")
             if fault := selector_fault(selector):
                 raise InvalidOption("fields", f"{name}: {fault}", allowed='"h1", "a.next@href" or ["li"]')

@@ -90,9 +90,7 @@ def rules_for(agent: str, headers: Iterable[str]) -> str:
     named = ((_CRAWLER.match(header), header) for header in headers)
     own = agent.partition("/")[0].lower()
     return ",".join(
-        header[match.end() if match else 0 :]
-        for match, header in named
-        if not match or match[1].lower() == own
+        header[match.end() if match else 0 :] for match, header in named if not match or match[1].lower() == own
     )
 
 
@@ -111,9 +109,7 @@ def read_sitemap(url: str, body: bytes) -> Page | None:
         return None
     ((root, content),) = read(body.lstrip(), "xml", None).items()
     items = (content.get("url") or content.get("sitemap")) if isinstance(content, dict) else None
-    places = (
-        item.get("loc") for item in (items if isinstance(items, list) else [items]) if isinstance(item, dict)
-    )
+    places = (item.get("loc") for item in (items if isinstance(items, list) else [items]) if isinstance(item, dict))
     links = absolute((place for place in places if isinstance(place, str)), url)
     return Page("sitemap" if root == "urlset" else "index", links)
 

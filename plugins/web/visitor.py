@@ -124,9 +124,7 @@ class Visitor:
                     self._context.metrics.count("unchanged")
                     return known
                 if response.status in REDIRECTS:
-                    target = quote(
-                        response.headers.get("Location", ""), punctuation, errors="surrogateescape"
-                    )
+                    target = quote(response.headers.get("Location", ""), punctuation, errors="surrogateescape")
                     links = absolute([mask_text(target, self._echoes.bound)], url)
                     return Page("redirect", links, temporary=response.status not in (301, 308))
                 self._check(request, response.status, response.headers)
@@ -173,9 +171,7 @@ class Visitor:
         if status >= 500 or status in (408, 429):
             after = seconds_until(headers.get("Retry-After"), self._context.clock())
             patience = LONGEST_WAIT if status == 429 or after is not None else None
-            raise Retryable(
-                f"{request}: status {status}", after=after, give_up_after=patience, code=f"http-{status}"
-            )
+            raise Retryable(f"{request}: status {status}", after=after, give_up_after=patience, code=f"http-{status}")
 
     async def _learn_rules(self, server: _Server, origin: str) -> None:
         from protego import Protego

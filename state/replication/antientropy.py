@@ -147,9 +147,7 @@ def root(slot_digests: Mapping[int, bytes]) -> bytes:
 def missing(mine: Mapping[Writer, int], theirs: Mapping[Writer, int]) -> list[tuple[Writer, int, int]]:
     """`(author, first, last)`: the envelopes that I have and they lack, by author."""
     return sorted(
-        (author, theirs.get(author, 0) + 1, head)
-        for author, head in mine.items()
-        if head > theirs.get(author, 0)
+        (author, theirs.get(author, 0) + 1, head) for author, head in mine.items() if head > theirs.get(author, 0)
     )
 
 

@@ -51,9 +51,7 @@ class MissingCopies(msgspec.Struct, frozen=True):
 class CopyTracker:
     """stewarded(slot): returns True if this node is the slot's steward now."""
 
-    def __init__(
-        self, replicator: Replicator, ownership: Ownership, stewarded: Callable[[int], bool]
-    ) -> None:
+    def __init__(self, replicator: Replicator, ownership: Ownership, stewarded: Callable[[int], bool]) -> None:
         self.draining = False
         self._replicator, self._ownership, self._stewarded = replicator, ownership, stewarded
         self._me = replicator.me
@@ -134,9 +132,7 @@ class CopyTracker:
                 continue
             self._confirmed.pop(slot, None)
             old_owners = old_placement.owners(slot) if old_placement.valid(slot) else ()
-            new = {
-                n for n in owners if n != self._me and n in live and not (n in old_owners and n in old_live)
-            }
+            new = {n for n in owners if n != self._me and n in live and not (n in old_owners and n in old_live)}
             if new:
                 self._unconfirmed.setdefault(slot, set()).update(new)
 

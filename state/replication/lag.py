@@ -91,9 +91,7 @@ class CatchUp:
         if now < self._settled:
             self._synced -= {node for node, since in self._since.items() if now < since + SETTLE}
         if not self._synced.isdisjoint(self._waiting_since):
-            self._waiting_since = {
-                node: at for node, at in self._waiting_since.items() if node not in self._synced
-            }
+            self._waiting_since = {node: at for node, at in self._waiting_since.items() if node not in self._synced}
 
     def heard(self, node: NodeId, now: float) -> bool:
         """Returns True if this node has caught up with the other one, or has waited long enough."""

@@ -175,9 +175,7 @@ class Replicator:
         """The other live replicas of the slot."""
         return [node for node in self.placement.owners(slot) if node != self.me and node in self.live]
 
-    def write(
-        self, slot: int, facts: Iterable[tuple[str | None, str, Fact]], now: float, *, disks: int = 2
-    ) -> int:
+    def write(self, slot: int, facts: Iterable[tuple[str | None, str, Fact]], now: float, *, disks: int = 2) -> int:
         """Writes facts of one slot. Returns the id that `Settled` will name. disks: how many to wait for, 1 or 2."""
         self._last_write_id += 1
         write_id = self._last_write_id

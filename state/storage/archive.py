@@ -190,17 +190,13 @@ class Archive:
             if self._writer.in_transaction:
                 self._writer.execute("rollback")
             busy = isinstance(error, sqlite3.OperationalError)
-            raise OSError(
-                f"{self.path}: {error}" if busy else f"{self.path} is damaged ({error}); {REMEDY}"
-            ) from None
+            raise OSError(f"{self.path}: {error}" if busy else f"{self.path} is damaged ({error}); {REMEDY}") from None
         with self._lock:
             self._staged = {at: row for at, row in self._staged.items() if rows.get(at) is not row}
             self._bases = {slot: data for slot, data in self._bases.items() if bases.get(slot) is not data}
 
     def _put_base(self, slot: int, data: bytes) -> None:
-        self._writer.execute(
-            "insert or replace into base values (?, ?, ?)", (slot, data, base_sum(slot, data))
-        )
+        self._writer.execute("insert or replace into base values (?, ?, ?)", (slot, data, base_sum(slot, data)))
 
     def _put_row(self, slot: int, row: Row) -> None:
         values = (slot, *_columns(row), row_sum(slot, row))

@@ -90,9 +90,7 @@ def bad_rows(db: sqlite3.Connection) -> Iterator[Damage]:
             yield Damage(slot, columns[0], why)
 
 
-def _rows(
-    db: sqlite3.Connection, after: tuple[int, str], limit: int
-) -> Iterator[tuple[int, tuple[Any, ...]]]:
+def _rows(db: sqlite3.Connection, after: tuple[int, str], limit: int) -> Iterator[tuple[int, tuple[Any, ...]]]:
     """The slot of each row, and its columns as `row_of` takes them, with the checksum at the end."""
     query = f"select slot, {ROW_COLUMNS} where (slot, batch) > (?, ?) order by slot, batch limit ?"
     for slot, *columns in db.execute(query, (*after, limit)):
@@ -149,9 +147,7 @@ def scrub(log: Log, number: int, pause: Callable[[], None]) -> tuple[int, list[D
         if scan.complete():
             return len(scan.data), ranges
         next_intact = scan.resume(scan.end)
-        ranges.append(
-            DamagedRange(scan.path, scan.end, len(scan.data) if next_intact is None else next_intact)
-        )
+        ranges.append(DamagedRange(scan.path, scan.end, len(scan.data) if next_intact is None else next_intact))
         if next_intact is None:
             return len(scan.data), ranges
         scan.end = next_intact

@@ -218,9 +218,7 @@ class Log:
         log._begin(files[-1][0] + 1 if files else 1)
         return log
 
-    def _recover(
-        self, scan: _Scan, on_record: Callable[[bytes, Location], None], before: int, *, last: bool
-    ) -> int:
+    def _recover(self, scan: _Scan, on_record: Callable[[bytes, Location], None], before: int, *, last: bool) -> int:
         """Passes the records of one file to `on_record` and returns their number."""
         count = 0
         for offset, kind, payload in scan.records():

@@ -62,9 +62,7 @@ def counted() -> Iterator[Figure]:
     ):
         small, large = measure(few), measure(many)
         yield f"calls a {what}, {many:,} over {few:,}", large / small, f"{large:,.0f} and {small:,.0f}"
-    for what, small, large in zip(
-        ("calls a run", "bytes of a history"), *counts.of_runs(500, 5000), strict=True
-    ):
+    for what, small, large in zip(("calls a run", "bytes of a history"), *counts.of_runs(500, 5000), strict=True):
         yield f"{what}, 5,000 over 500", large / small, f"{large:,.0f} and {small:,.0f}"
 
 
@@ -75,9 +73,7 @@ def compared(against: str) -> Iterator[Figure]:
         yield _figure("a task over the calibration loop", whole)
         alone = statistics.median(main[1:])
         for name, share in (("main process", alone), ("workers", 1 - alone)):
-            yield _figure(
-                f"the same, {name}", ratios.Ratio(share * whole.ours, whole.other, share * whole.ratio)
-            )
+            yield _figure(f"the same, {name}", ratios.Ratio(share * whole.ours, whole.other, share * whole.ratio))
         if against:
             with ratios.node_of(against) as other:
                 yield _figure("a task over the other revision", ratios.in_turn(ours, other))

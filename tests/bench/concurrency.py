@@ -130,9 +130,7 @@ def show(name: str, targets: list[Target], best: list[Figures]) -> None:
         figures = [target.figures(phase) for target in targets]
         met = sum(each.rate >= 0.9 * fixed.rate and each.p99 <= 2 * fixed.p99 for each in figures)
         rate, p99, errors = map(statistics.median, zip(*figures, strict=True))
-        cells.append(
-            f"{rate / fixed.rate:4.0%} {p99 / fixed.p99:4.1f} x {errors:4.0%} {met:2}/{len(targets):<2}"
-        )
+        cells.append(f"{rate / fixed.rate:4.0%} {p99 / fixed.p99:4.1f} x {errors:4.0%} {met:2}/{len(targets):<2}")
     print(f"{name:<22}", *cells, sep=" | ", flush=True)
 
 
@@ -140,9 +138,7 @@ async def on_a_node(targets: dict[str, Target], url: str) -> None:
     server = RawTestServer(lambda request: targets[request.path[1:]].answer(request))
     async with server, Client([url]) as client:
         for key in targets:
-            await client.request(
-                "PUT", f"/v1/config/concurrency.{key}", dict, body=encode({"value": ADAPTIVE})
-            )
+            await client.request("PUT", f"/v1/config/concurrency.{key}", dict, body=encode({"value": ADAPTIVE}))
             source = {"plugin": "http", "url": str(server.make_url(f"/{key}")), "params": {"page": "{page}"}}
             task = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": key}}
             await asyncio.gather(*(client.submit_task(task) for _ in range(TASKS)))
@@ -154,9 +150,7 @@ def main(parts: list[str]) -> None:
     best = {name: best_fixed(kind) for name, kind in KINDS.items() if {name, "simulated"} & {*parts}}
     for name, kind in KINDS.items() if "simulated" in parts else ():
         show(f"{name}, fixed at 5", [simulate(Target(kind), Concurrency(max=5))], best[name])
-        show(
-            f"{name}, adaptive", [simulate(Target(kind, seed), ADAPTIVE) for seed in range(SEEDS)], best[name]
-        )
+        show(f"{name}, adaptive", [simulate(Target(kind, seed), ADAPTIVE) for seed in range(SEEDS)], best[name])
     if targets := {name: Target(KINDS[name]) for name in ON_A_NODE if name in parts}:
         os.environ["COLLECT_NETWORK__ALLOW"] = "127.0.0.0/8"
         os.environ["COLLECT_RESOURCES__CONCURRENCY"] = str(TASKS * len(targets))

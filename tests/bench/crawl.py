@@ -98,9 +98,7 @@ async def with_scrapy(folder: Path, urls: list[str]) -> None:
 
 async def main() -> None:
     pages = {b"/page/%d" % number: response(number) for number in range(PAGES)}
-    servers = [
-        await asyncio.get_running_loop().create_server(lambda: Site(pages), "127.0.0.1", 0) for _ in range(2)
-    ]
+    servers = [await asyncio.get_running_loop().create_server(lambda: Site(pages), "127.0.0.1", 0) for _ in range(2)]
     urls = [f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/page/0" for server in servers]
     print(f"{psutil.cpu_count()} cores, of which other work takes {psutil.cpu_percent(1):.0f} %")
     for crawler, sites in ((with_node, urls[:1]), (with_node, urls), (with_scrapy, urls[:1])):

@@ -116,8 +116,7 @@ async def lag(rate: float, seconds: float) -> tuple[float, float]:
     with tempfile.TemporaryDirectory(prefix="figures-") as folder:
         async with Mesh(Path(folder)) as mesh:
             bodies = [
-                b"\n".join(map(line, range(n * BATCH, (n + 1) * BATCH)))
-                for n in range(int(rate * seconds / BATCH))
+                b"\n".join(map(line, range(n * BATCH, (n + 1) * BATCH))) for n in range(int(rate * seconds / BATCH))
             ]
             began = time.monotonic()
             clients = [Client([node.url], timeout=60) for node in mesh.nodes]
@@ -140,9 +139,7 @@ def quantile(values: Sequence[float], share: float) -> float:
 
 
 def shown(values: Sequence[float]) -> str:
-    return ", ".join(
-        f"{name} {quantile(values, share):.2f} s" for name, share in (("p50", 0.5), ("p99", 0.99))
-    )
+    return ", ".join(f"{name} {quantile(values, share):.2f} s" for name, share in (("p50", 0.5), ("p99", 0.99)))
 
 
 def main() -> None:

@@ -71,9 +71,7 @@ async def measure(folder: Path, kind: str, count: int) -> None:
         assert task.state == "succeeded", task
         seconds, cpu = time.monotonic() - began, cpu + sum(map(cpu_seconds, others))
         shards = json.loads(await collect(others[1], "show", kind, "--shards", "-o", "json"))
-        print(
-            f"{count:,} {kind}: {len(shards):,} shards, {seconds:.0f} s, {cpu * 1000 / count:.1f} ms of CPU each"
-        )
+        print(f"{count:,} {kind}: {len(shards):,} shards, {seconds:.0f} s, {cpu * 1000 / count:.1f} ms of CPU each")
         assert sum(shard["records"]["written"] for shard in shards) == count
         rows = (line for part in mesh.root.glob("out/*.jsonl") for line in part.read_text().splitlines())
         assert sorted(int(json.loads(row)["n"]) for row in rows) == list(range(count))

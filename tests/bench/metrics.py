@@ -73,9 +73,7 @@ async def _run_named(client: Client) -> None:
 async def share(url: str, node: psutil.Process) -> float:
     total = 0.0
     async with Client([url]) as client, ClientSession(url, raise_for_status=True) as http:
-        http.headers["Authorization"] = (
-            f"Bearer {(await client.create_access_token('m', role='viewer')).token}"
-        )
+        http.headers["Authorization"] = f"Bearer {(await client.create_access_token('m', role='viewer')).token}"
         for name, work in (("bulk", run_tasks([url], TASKS)), ("named", _run_named(client))):
             before, seconds = await _counted(http), await _cpu(node, work)
             counters = (await _counted(http) - before) / seconds

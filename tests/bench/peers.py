@@ -92,9 +92,7 @@ def plot(panels: dict[str, dict[int, float]]) -> str:
         for number, (label, rate) in enumerate(bars.items()):
             x, height = round(260 * panel + 20 + 220 * (number + 0.5) / len(bars)), round(160 * rate / most)
             parts.append(f'<rect x="{x - 18}" y="{180 - height}" width="36" height="{height}" fill="#06c"/>')
-            parts.append(
-                f'<text x="{x}" y="{175 - height}">{rate:,.0f}/s</text><text x="{x}" y="196">{label:,}</text>'
-            )
+            parts.append(f'<text x="{x}" y="{175 - height}">{rate:,.0f}/s</text><text x="{x}" y="196">{label:,}</text>')
     return "\n".join([*parts, "</svg>\n"])
 
 
@@ -124,9 +122,7 @@ def main() -> None:
         (f"1 node, 1 task a request, {CLIENTS} clients without keys", "synced", of_single_posts()),
         (f"1 node, 1 task a request, {rates.CONNECTIONS} clients with keys", "synced", by_batch[1]),
     ]
-    noise = (
-        "" if quiet and rates.is_quiet() else " Other programs were busy, so the rates are not comparable."
-    )
+    noise = "" if quiet and rates.is_quiet() else " Other programs were busy, so the rates are not comparable."
     text = f"Measured on {rates.machine()}.{noise}\n\n"
     text += "| system | an accepted task is | tasks/s | against the best other queue |\n|---|---|---:|---:|\n"
     text += "".join(f"| {name} | {kept} | {rate:,.0f} | {rate / best:.2f} |\n" for name, kept, rate in rows)

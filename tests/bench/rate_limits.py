@@ -25,9 +25,7 @@ async def answer(_: web.BaseRequest) -> web.Response:
 async def measure(phase: str) -> None:
     first = len(arrivals)
     await asyncio.sleep(PHASE)
-    most = max(
-        (at + 1 - bisect.bisect(arrivals, arrivals[at] - 1) for at in range(first, len(arrivals))), default=0
-    )
+    most = max((at + 1 - bisect.bisect(arrivals, arrivals[at] - 1) for at in range(first, len(arrivals))), default=0)
     print(
         f"{phase:<12} {(len(arrivals) - first) / PHASE:5.1f} a second, at most {most} in any second",
         flush=True,

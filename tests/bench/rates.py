@@ -67,9 +67,7 @@ def nodes(count: int, profile: str, *, code: str = "") -> Iterator[tuple[list[st
             _end(processes)
 
 
-def _start(
-    folder: Path, name: str, profile: str, more: Sequence[str], code: str = ""
-) -> tuple[psutil.Popen, str]:
+def _start(folder: Path, name: str, profile: str, more: Sequence[str], code: str = "") -> tuple[psutil.Popen, str]:
     log = folder / f"{name}.log"
     flags = ["--name", name, "--data-dir", str(folder / name), "--profile", profile, "--no-mdns"]
     ports = ["--http", "127.0.0.1:0", "--mesh", "127.0.0.1:0"]
@@ -256,9 +254,7 @@ def _probed(url: str) -> Iterator[list[float]]:
 
 def _of_tasks(count: int) -> str:
     with nodes(count, "local") as (urls, _):
-        seen = _collect(
-            urls, "tasks", "--tasks", "200000", "--durability", str(min(2, count)), work=Path.cwd()
-        )
+        seen = _collect(urls, "tasks", "--tasks", "200000", "--durability", str(min(2, count)), work=Path.cwd())
     return f"{seen['complete']}; control {seen['control']}"
 
 

@@ -34,9 +34,7 @@ class Outcome(NamedTuple):
     peak: int
 
 
-def play(
-    specs: list[bytes], seconds: int, takes: Callable[[int, int, float], float], *, nodes: int
-) -> Outcome:
+def play(specs: list[bytes], seconds: int, takes: Callable[[int, int, float], float], *, nodes: int) -> Outcome:
     """`takes(task, node, share of the time that has passed)`: about how many seconds a shard takes."""
     desks, chance = [Desk(name, now=399.0, concurrency=64) for name in "abc"[:nodes]], random.Random(1)
     for desk in desks:
@@ -69,9 +67,7 @@ def end(desk: Desk, job: Job, seconds: float) -> None:
 def placement(plugin: str, slowness: tuple[int, ...]) -> float:
     """The mean seconds of a run. Each task has other slow nodes, and they change after 40 and 80 runs."""
     specs = [spec(plugin, name=f"t{number}", schedule="every 30s") for number in range(3)]
-    found = play(
-        specs, 120 * 30, lambda task, node, at: 4 * slowness[(task + node + int(3 * at)) % 3], nodes=3
-    )
+    found = play(specs, 120 * 30, lambda task, node, at: 4 * slowness[(task + node + int(3 * at)) % 3], nodes=3)
     return statistics.mean(found.ends)
 
 
@@ -80,9 +76,7 @@ def starts(name: str, spread: int) -> None:
     fields = {"schedule": f"every {PERIOD}s", "spread": spread, "expect": {"deadline": DEADLINE}}
     specs = [spec("solo", name=f"t{number}", **fields) for number in range(40)]
     ends, peak = play(specs, 30 * PERIOD, lambda task, _, at: 5 * 20 ** (task / 39) * (1 + at), nodes=1)
-    print(
-        f"{name:<32} {peak} at once, {sum(at > DEADLINE for at in ends)} of {len(ends)} runs late", flush=True
-    )
+    print(f"{name:<32} {peak} at once, {sum(at > DEADLINE for at in ends)} of {len(ends)} runs late", flush=True)
 
 
 def by_name_alone() -> contextlib.AbstractContextManager[object]:

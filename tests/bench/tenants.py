@@ -37,9 +37,7 @@ async def costs(url: str, node: psutil.Process) -> None:
         for name, (path, token, count) in [*cases.items()] * ROUNDS:
             before = sum(node.cpu_times()[:2])
             for _ in range(count):
-                async with http.get(
-                    path, headers={"Authorization": f"Bearer {token}"} if token else {}
-                ) as answer:
+                async with http.get(path, headers={"Authorization": f"Bearer {token}"} if token else {}) as answer:
                     answer.raise_for_status()
                     await answer.read()
             spent[name] += (sum(node.cpu_times()[:2]) - before) / count / ROUNDS
@@ -55,9 +53,7 @@ async def _flood(owner: Client, tenant: str, count: int) -> None:
 
 
 async def _used(owner: Client, quota: str) -> Counter[str]:
-    return Counter(
-        {each.name: each.used[quota] for each in await owner.request("GET", "/v1/tenants", list[Tenant])}
-    )
+    return Counter({each.name: each.used[quota] for each in await owner.request("GET", "/v1/tenants", list[Tenant])})
 
 
 async def _next_tasks(owner: Client, count: int) -> Counter[str]:

@@ -95,9 +95,7 @@ async def test_tap_mysql(tmp_path: Path, mariadb: str, method: str) -> None:
     port, name = mariadb.rpartition(":")[2], method.lower()
 
     def sql(text: str) -> None:
-        subprocess.run(
-            [program("mariadb"), "--no-defaults", "-h127.0.0.1", f"-P{port}", "-e", text], check=True
-        )
+        subprocess.run([program("mariadb"), "--no-defaults", "-h127.0.0.1", f"-P{port}", "-e", text], check=True)
 
     sql(f"CREATE DATABASE {name}; CREATE TABLE {name}.items (id INT AUTO_INCREMENT PRIMARY KEY, text TEXT)")
     sql(f"INSERT INTO {name}.items VALUES (1, 'first')")
@@ -178,17 +176,13 @@ TARGETS: dict[str, dict[str, Any]] = {
 
 def in_target(name: str, mesh: Mesh) -> list[int]:
     if name == "target-csv":
-        tables = (
-            csv.DictReader(file.read_text(errors="replace").splitlines()) for file in mesh.root.glob("out/*")
-        )
+        tables = (csv.DictReader(file.read_text(errors="replace").splitlines()) for file in mesh.root.glob("out/*"))
         return [int(row["id"]) for table in tables for row in table if row["text"] == ITEMS[0]["text"]]
     if name == "target-duckdb":
         query = "SELECT list(id::INT) FROM records"
         code = f"import duckdb; print(duckdb.connect('out.db').sql('{query}').fetchall()[0][0])"
         return list(
-            json.loads(
-                subprocess.check_output([installed(name).with_name("python"), "-c", code], cwd=mesh.root)
-            )
+            json.loads(subprocess.check_output([installed(name).with_name("python"), "-c", code], cwd=mesh.root))
         )
     return stored(mesh)
 
@@ -196,9 +190,7 @@ def in_target(name: str, mesh: Mesh) -> list[int]:
 @pytest.mark.parametrize("name", TARGETS)
 async def test_target(tmp_path: Path, name: str) -> None:
     async with mesh_with(tmp_path, name) as mesh:
-        (mesh.root / "in.jsonl").write_text(
-            "".join(json.dumps(item, ensure_ascii=False) + "\n" for item in ITEMS)
-        )
+        (mesh.root / "in.jsonl").write_text("".join(json.dumps(item, ensure_ascii=False) + "\n" for item in ITEMS))
         sink = {"plugin": "singer", "program": name, **TARGETS[name]}
         await submit(mesh.nodes[0], {**TASK, "source": {"plugin": "jsonl", "path": "in.jsonl"}, "sink": sink})
         await kill_both(mesh, name)
@@ -234,9 +226,7 @@ async def test_a_crawl_finds_what_wget_finds(tmp_path: Path) -> None:
         config.write('[network]\nallow = ["127.0.0.1"]\n')
     async with TestServer(app) as server, mesh:
         url = str(server.make_url("/index.html"))
-        await submit(
-            mesh.nodes[0], {**TASK, "limits": {"rate": 25}, "source": {"plugin": "crawl", "urls": [url]}}
-        )
+        await submit(mesh.nodes[0], {**TASK, "limits": {"rate": 25}, "source": {"plugin": "crawl", "urls": [url]}})
         await written(mesh.nodes[0], "t", 1)
         (holder,) = await holders(mesh.nodes[0], "t")
         await mesh.node(holder).kill()

@@ -72,9 +72,7 @@ async def test_a_record_source_keeps_the_contract() -> None:
         ([9], [9]),
     ],
 )
-async def test_a_record_source_skips_only_the_records_that_were_stored(
-    now: list[int], delivered: list[int]
-) -> None:
+async def test_a_record_source_skips_only_the_records_that_were_stored(now: list[int], delivered: list[int]) -> None:
     stored, _ = await collect_numbers([1, 2, 3, 4], None)
     batches = await collect_numbers(now, stored.end)
     assert [record["n"] for batch in batches for record in batch.records] == delivered
@@ -99,9 +97,7 @@ def test_what_a_source_overrides_decides_its_defaults() -> None:
     assert Planned.sharded
 
 
-def test_the_smallest_plugins_of_the_guide_run_on_a_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_smallest_plugins_of_the_guide_run_on_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     site = tmp_path / "site"
     (metadata := site / "guide-1.dist-info").mkdir(parents=True)
     for kind in ("source", "sink"):

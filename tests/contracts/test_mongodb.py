@@ -17,9 +17,7 @@ from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
 from tests.plugins.sample_data import full
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning"
-)
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 """The driver forgets a socket if its client is closed while it connects."""
 
 DAY = dt.datetime(2024, 1, 1)  # noqa: DTZ001 -- as the driver returns dates
@@ -38,9 +36,7 @@ def url_of(mongodb: str, database: Database[dict[str, Any]]) -> str:
 
 
 DAYS = {number: DAY + dt.timedelta(days=number) if number % 10 else None for number in range(1, 61)}
-ROWS = [
-    {"_id": number, "at": day, "text": f"ü {number}", "in": {"n": number}} for number, day in DAYS.items()
-]
+ROWS = [{"_id": number, "at": day, "text": f"ü {number}", "in": {"n": number}} for number, day in DAYS.items()]
 READ: list[Record] = [
     {"_id": number, "at": day and f"{day:%Y-%m-%d}T00:00:00.000Z", "text": f"ü {number}", "in": {"n": number}}
     for number, day in DAYS.items()
@@ -78,9 +74,7 @@ async def test_source(mongodb: str, database: Database[dict[str, Any]], name: st
     await check_source(MongoSource, options, request=request, expected=expected, sizes=(3, 1000))
 
 
-async def test_values_that_cannot_be_compared_are_counted(
-    mongodb: str, database: Database[dict[str, Any]]
-) -> None:
+async def test_values_that_cannot_be_compared_are_counted(mongodb: str, database: Database[dict[str, Any]]) -> None:
     days = ["NA", None, "2024-01-02", DAY + dt.timedelta(days=400), DAY]
     database.rows.insert_many([{"_id": number, "at": day} for number, day in enumerate(days)])
     options = MongoSource.Options(url=url_of(mongodb, database), collection="rows")
@@ -150,10 +144,7 @@ async def test_changes(mongodb: str, database: Database[dict[str, Any]]) -> None
     source = MongoChanges()
     await source.initialize(make_context(options))
     (*_, batch) = [
-        one
-        async for one in source.collect(
-            CollectContext(request=full(mode="incremental"), shard=ShardPlan(key="0"))
-        )
+        one async for one in source.collect(CollectContext(request=full(mode="incremental"), shard=ShardPlan(key="0")))
     ]
     await source.shutdown()
     request = full(mode="incremental", since=Since("", batch.end))

@@ -19,8 +19,6 @@ async def test_source(rabbitmq: str) -> None:
 async def test_sink(rabbitmq: str) -> None:
     def target(_: str) -> SinkTarget:
         queue = Queue(rabbitmq)
-        return SinkTarget(
-            options=RabbitSink.Options(url=rabbitmq, routing_key=queue.name), stored=queue.messages
-        )
+        return SinkTarget(options=RabbitSink.Options(url=rabbitmq, routing_key=queue.name), stored=queue.messages)
 
     await check_sink(RabbitSink, target)

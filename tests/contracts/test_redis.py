@@ -31,9 +31,7 @@ async def test_keys(redis: str, client: Any) -> None:
         client.hset(f"row:{number}", mapping={"id": number, "text": f"ü {number}"})
         expected.append({"_key": f"row:{number}", "id": str(number), "text": f"ü {number}"})
     client.set("other", 1)
-    for _ in range(
-        600
-    ):  # each moves a part of the table that the server is enlarging, which changes the order
+    for _ in range(600):  # each moves a part of the table that the server is enlarging, which changes the order
         client.get("other")
     options = RedisSource.Options(url=redis, keys="row:*")
     await check_source(RedisSource, options, expected=expected, sizes=(20, 1000))
@@ -56,9 +54,7 @@ async def test_list(redis: str, client: Any, side: Literal["left", "right"]) -> 
     name = f"list-{side}"
     client.rpush(name, *map(json.dumps, rows if side == "left" else reversed(rows)))
     options = RedisList.Options(url=redis, key=name, side=side, idle_timeout=0.1)
-    found = await check_source(
-        RedisList, options, request=full(mode="incremental"), expected=rows, sizes=(7,)
-    )
+    found = await check_source(RedisList, options, request=full(mode="incremental"), expected=rows, sizes=(7,))
     assert found == rows
     assert client.keys(f"{name}*") == []
 

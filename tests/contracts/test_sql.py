@@ -15,9 +15,7 @@ __all__ = ["base"]
 ROWS: list[Record] = [
     {
         "id": number,
-        "at": f"2024-{1 + number % 3:02d}-{1 + number % 28:02d}T10:00:00.{number:06d}"
-        if number % 10
-        else None,
+        "at": f"2024-{1 + number % 3:02d}-{1 + number % 28:02d}T10:00:00.{number:06d}" if number % 10 else None,
         "text": ["plain", "a 'quoted' %s $1 ?", "two\r\nlines", "naïve\n\nüñí", ""][number % 5],
     }
     for number in range(1, 61)
@@ -36,9 +34,7 @@ REQUESTS = {
     "inclusive": (full(mode="incremental", since=Since("id", 9, inclusive=True)), ROWS[8:]),
     "first": (full(mode="incremental", since=Since("at", keyed=True)), ROWS),
     "later": (
-        full(
-            mode="incremental", since=Since("at", "2024-03-02T10:00:00.000029Z", inclusive=True, keyed=True)
-        ),
+        full(mode="incremental", since=Since("at", "2024-03-02T10:00:00.000029Z", inclusive=True, keyed=True)),
         [row for row in ROWS if not row["at"] or row["at"] >= "2024-03-02T10:00:00.000029"],
     ),
 }

@@ -17,9 +17,7 @@ from tests.scenarios.mesh import Mesh, look, until
 
 def _around(part: str) -> str:
     """A task with these options of the plugin `http`."""
-    source, sink = (
-        f'[{role}]\nplugin = "http"\nurl = "https://example.org/orders"\n' for role in ("source", "sink")
-    )
+    source, sink = (f'[{role}]\nplugin = "http"\nurl = "https://example.org/orders"\n' for role in ("source", "sink"))
     if "next =" in part:
         source = source.replace("orders", "pages") + 'records = "items"\n'
     return source + sink + part if "batch" in part else sink + source + part
@@ -30,10 +28,7 @@ TASKS = {
     for page in GUIDES
     for number, text in enumerate(blocks(page, "toml"), 1)
     if "source" in tomllib.loads(text)
-} | {
-    f"part-{number}": _around(part)
-    for number, part in enumerate(blocks(DOCS / "plugins/http.md", "toml part"))
-}
+} | {f"part-{number}": _around(part) for number, part in enumerate(blocks(DOCS / "plugins/http.md", "toml part"))}
 WITH_CONNECTORS = {name for name, text in TASKS.items() if re.search('plugin = "(singer|airbyte)"', text)}
 """`make connectors` installs their programs and runs them."""
 WITH_SERVERS = {name for name, text in TASKS.items() if re.search(r'"(?!http)\w+://', text)}
@@ -79,9 +74,7 @@ async def verify_finds_no_difference(mesh: Mesh) -> bool:
     async with mesh.nodes[0].client() as client:
         findings = [line.finding async for line in client.verify_data() if line.finding]
     kinds = {finding.what.partition(" were not checked: ")[0] for finding in findings}
-    return {"sql sinks", "mongodb sinks"} <= kinds and all(
-        re.fullmatch(r"\w+ sinks( in S3)?", kind) for kind in kinds
-    )
+    return {"sql sinks", "mongodb sinks"} <= kinds and all(re.fullmatch(r"\w+ sinks( in S3)?", kind) for kind in kinds)
 
 
 async def backup_drill_succeeds(mesh: Mesh) -> bool:

@@ -51,9 +51,7 @@ class Terminal:
 
     def _shell(self, line: str) -> int:
         command, environ = ["bash", "-eo", "pipefail", "-c", line], os.environ | self._variables
-        done = subprocess.run(
-            command, env=environ, capture_output=True, text=True, check=False, timeout=PATIENCE
-        )
+        done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False, timeout=PATIENCE)
         self.output, self.errors = done.stdout, done.stderr
         return done.returncode
 
@@ -86,9 +84,7 @@ class Terminal:
         }
         log, end = home / "node.log", time.monotonic() + PATIENCE
         with log.open("w") as out:
-            self.nodes.append(
-                node := subprocess.Popen(shlex.split(line), env=environ, stdout=out, stderr=out)
-            )
+            self.nodes.append(node := subprocess.Popen(shlex.split(line), env=environ, stdout=out, stderr=out))
         while node.poll() is None and "join others with" not in log.read_text():
             assert time.monotonic() < end, log.read_text()
             time.sleep(0.1)

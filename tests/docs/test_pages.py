@@ -101,9 +101,7 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
     facts = SpecContext(
         roots={"default": True},
         folders=folders,
-        secrets=frozenset(
-            {"API_TOKEN", "CACHE", "MASK_KEY", "MONGO", "MQ", "REPORTS_DB", "S3_KEY", "SHOP_DB"}
-        ),
+        secrets=frozenset({"API_TOKEN", "CACHE", "MASK_KEY", "MONGO", "MQ", "REPORTS_DB", "S3_KEY", "SHOP_DB"}),
         nodes=frozenset({"berlin"}),
         voters=3,
         programs=frozenset({"airbyte-cdk", "orders", "tap-mysql", "target-csv"}),
@@ -202,9 +200,7 @@ def _single_options(shape: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]
         for option in options:
             if option.example:
                 pointer = "/".join(
-                    filter(
-                        None, [*path.replace("response_actions", "response_actions.0").split("."), option.key]
-                    )
+                    filter(None, [*path.replace("response_actions", "response_actions.0").split("."), option.key])
                 )
                 yield f"/{pointer}", tomllib.loads(f"{head}\n{option.example.strip('`')}")
 
@@ -221,9 +217,7 @@ def _anchors(page: Path) -> set[str]:
 
 def test_the_messages_that_are_explained_exist() -> None:
     """Each message of docs/troubleshooting.md is a part of a text in the code; … stands for what varies."""
-    modules = [
-        path for package in ("collect_node", "node", "plugins") for path in (ROOT / package).rglob("*.py")
-    ]
+    modules = [path for package in ("collect_node", "node", "plugins") for path in (ROOT / package).rglob("*.py")]
     nodes = (node for path in modules for node in ast.walk(ast.parse(path.read_text())))
     texts = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant))
     page = (ROOT / "docs" / "troubleshooting.md").read_text()

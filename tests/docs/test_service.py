@@ -42,9 +42,7 @@ async def test_the_metric_the_check_and_the_permit(tmp_path: Path) -> None:
             source = {"plugin": "http", "url": "https://example.org/" + "long" * 250}
             with pytest.raises(ProblemError, match="may have 1000 bytes"):
                 await client.submit_task({"source": source, "sink": {"plugin": "discard"}})
-            await client.request(
-                "PUT", "/v1/config/concurrency.geocoder", dict, body=encode({"value": {"max": 1}})
-            )
+            await client.request("PUT", "/v1/config/concurrency.geocoder", dict, body=encode({"value": {"max": 1}}))
         assert "collect_open_files 7" in _metrics(node)
         assert node.run(_permits_in_use(node)) == [1]
 

@@ -112,9 +112,7 @@ async def test_tasks_with_servers(
         "s3": "s3://files/vault",
     }
     parts = "".join(text for page in SERVED for text in configurations(page))
-    mesh.config.write_text(
-        mesh.config.read_text() + re.sub(r'(\w+)://[^"]+', lambda url: stores[url[1]], parts)
-    )
+    mesh.config.write_text(mesh.config.read_text() + re.sub(r'(\w+)://[^"]+', lambda url: stores[url[1]], parts))
     for name, value in {
         "ENDPOINT_URL": bucket.url,
         "ACCESS_KEY_ID": "me",
@@ -122,9 +120,7 @@ async def test_tasks_with_servers(
     }.items():
         monkeypatch.setenv(f"AWS_{name}", value)
     try:
-        await run_tasks(
-            mesh, WITH_SERVERS, addresses, then=[verify_finds_no_difference, backup_drill_succeeds]
-        )
+        await run_tasks(mesh, WITH_SERVERS, addresses, then=[verify_finds_no_difference, backup_drill_succeeds])
     finally:
         async with Queue(rabbitmq).channel() as channel:
             await channel.queue_delete("collect.tasks")  # another test declares it with other arguments

@@ -59,9 +59,7 @@ class Life:
     def _write(self, note: bytes) -> bytes:
         """The honest author goes on; its update, for others to spoil."""
         part = model.Part("t", "k", 1, 0, 2, [note, b"{}"], "a")
-        (item,), _ = self.ledger.write(
-            HONEST, [("p", "b|p|0|a.1", part), (None, "e|a.1", model.StewardClaim(1))]
-        )
+        (item,), _ = self.ledger.write(HONEST, [("p", "b|p|0|a.1", part), (None, "e|a.1", model.StewardClaim(1))])
         self.accepted.append(item)
         return item.update
 
@@ -80,9 +78,7 @@ class Life:
         except (BadEnvelope, Gap) as error:
             self.counts["refused: " + _reason(error)] += 1
             assert self.ledger.heads == heads, "a refused envelope moved the author's head"
-            assert not thorough or self.ledger.content_hash() == before, (
-                "a refused envelope changed the content"
-            )
+            assert not thorough or self.ledger.content_hash() == before, "a refused envelope changed the content"
             return
         if changes is None:
             self.counts["here already"] += 1

@@ -62,9 +62,7 @@ SOUND: dict[str, list[bytes]] = {
             messages.Digest(b"x" * 16),
             messages.SlotDigests({1: b"12345678"}),
             messages.Heads({1: {"a.1": 2}}),
-            messages.NodeFacts(
-                "n", {"r": (True, "f")}, {"a": "1"}, ["s"], {"l": "m"}, "h:1", "1.0", load={"x": 1.0}
-            ),
+            messages.NodeFacts("n", {"r": (True, "f")}, {"a": "1"}, ["s"], {"l": "m"}, "h:1", "1.0", load={"x": 1.0}),
             messages.Lease([_JOB]),
             messages.LeaseBundle(Bundle(_JOB, {_KEY: b"{}"})),
             messages.Succeeded([_KEY], Counts(1, 1), (1, "a", 1)),
@@ -84,8 +82,7 @@ SOUND: dict[str, list[bytes]] = {
     ],
     "envelopes": [envelope.encode(Envelope(1, SegmentId(3, Writer("a.1"), 1), Writer("a.1"), 1, b"\0\0"))],
     "hello": [
-        msgspec.msgpack.encode(one)
-        for one in (Hello(1, _ENTRY), Welcome(1, _ENTRY, [_ENTRY]), Refusal("c", "m"))
+        msgspec.msgpack.encode(one) for one in (Hello(1, _ENTRY), Welcome(1, _ENTRY, [_ENTRY]), Refusal("c", "m"))
     ],
     "rosters": [
         msgspec.msgpack.encode((1, [_ENTRY])),

@@ -72,9 +72,7 @@ def mutate(rng: random.Random, data: bytes, times: int = 3) -> bytes:
             case 3:
                 found[at:at] = found[at : at + rng.randint(1, 16)]
             case 4:
-                found[at : at + 1] = rng.choice(
-                    (b"\xff" * 9, b"\x00", b"\x7f", b"\x80", b"\xff\xff\xff\xff\x0f")
-                )
+                found[at : at + 1] = rng.choice((b"\xff" * 9, b"\x00", b"\x7f", b"\x80", b"\xff\xff\xff\xff\x0f"))
             case _:
                 del found[at:]
     return bytes(found)

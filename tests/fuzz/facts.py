@@ -50,9 +50,7 @@ def sound(rng: random.Random, kind: str) -> model.Fact:
     facts: dict[str, model.Fact] = {
         "b": model.Part("t", "k", 1, rng.choice((0, 2)), 4, [b"{}", b"{}"], "a"),
         "o": model.Outcomes(1, [model.Group(state, BitMap([0, 1]).serialize())]),
-        "w": model.CommandFact(
-            rng.randint(0, 3), wish, 1, [rng.randrange(3)], "u", arguments, rng.choice(("", "1-r"))
-        ),
+        "w": model.CommandFact(rng.randint(0, 3), wish, 1, [rng.randrange(3)], "u", arguments, rng.choice(("", "1-r"))),
         "r": model.RunFact(token, state, 1, 1, published=rng.random() < 0.5),
         "p": model.Plan(token, [model.PlannedShard("0", covers=rng.choice((None, (0, 5))))]),
         "q": model.Progress({"0": model.Live(token, "running")}),

@@ -86,9 +86,7 @@ def test_a_refused_envelope_leaves_no_segment_behind() -> None:
 @pytest.mark.parametrize(
     "value",
     [
-        b"\x96\x01\xa5pause\x01\x91\x00\xa1u\x81\xa1a"
-        + b"\x91" * 3000
-        + b"\xc0",  # a wish, nested too deeply
+        b"\x96\x01\xa5pause\x01\x91\x00\xa1u\x81\xa1a" + b"\x91" * 3000 + b"\xc0",  # a wish, nested too deeply
         model.encode(CommandFact(1, "pause", 1, [0], "u", {"a": b"x"}))[:-4],
     ],
 )
@@ -151,6 +149,4 @@ def test_joins_of_random_facts_depend_on_no_order() -> None:
         assert repr(merge.desired(wishes)) == repr(merge.desired(shuffled)), f"seed {seed}"
         ended = [one for each in ends for one in each.shards]
         for first, second in zip(ended, reversed(ended), strict=True):
-            assert repr(merge.better_end(first, second)) == repr(merge.better_end(second, first)), (
-                f"seed {seed}"
-            )
+            assert repr(merge.better_end(first, second)) == repr(merge.better_end(second, first)), f"seed {seed}"

@@ -28,9 +28,7 @@ Belief = tuple[int, int, int]
 """Boot, incarnation, rank."""
 
 
-def told(
-    known: Belief | None, boot: int, incarnation: int, state: State, *, itself: bool = False
-) -> Belief | None:
+def told(known: Belief | None, boot: int, incarnation: int, state: State, *, itself: bool = False) -> Belief | None:
     """The reference: what is believed after one claim of gossip. `itself`: by its subject."""
     claim = (boot, incarnation, RANK[state])
     lives_differ = known is None or known[0] != boot
@@ -95,9 +93,7 @@ class Membership(RuleBasedStateMachine):
         before = self.belief(name)
         match state:
             case State.ALIVE:
-                message: object = Alive(
-                    NodeId(name), Boot(boot), incarnation, f"{name}:1", encode_meta(meta(name))
-                )
+                message: object = Alive(NodeId(name), Boot(boot), incarnation, f"{name}:1", encode_meta(meta(name)))
             case State.SUSPECT:
                 message = Suspect(NodeId(name), Boot(boot), incarnation, NodeId(sender))
             case State.DEAD:
@@ -107,9 +103,7 @@ class Membership(RuleBasedStateMachine):
         self.say(sender, message)
         heard = not (self.gone or {sender, name} & self.forgotten)
         found = self.belief(name)
-        if (
-            heard and state is State.DEAD
-        ):  # one member's word alone buries nobody: taken as a suspicion at first
+        if heard and state is State.DEAD:  # one member's word alone buries nobody: taken as a suspicion at first
             suspected = told(before, boot, incarnation, State.SUSPECT)
             assert found in (before, suspected, told(before, boot, incarnation, state))
         elif heard and state is State.LEFT and sender != name:  # nor does it send anyone away
@@ -132,9 +126,7 @@ class Membership(RuleBasedStateMachine):
                 self.raised[name] = max(self.raised[name], records[-1].incarnation)
         self.say(sender, Sync(self.rng.random() < 0.5, records))
 
-    @rule(
-        sender=NAMES, boot=BOOTS, step=STEPS, kind=st.sampled_from([Suspect, Dead, Departed, Alive, Record])
-    )
+    @rule(sender=NAMES, boot=BOOTS, step=STEPS, kind=st.sampled_from([Suspect, Dead, Departed, Alive, Record]))
     def accuse(self, sender: str, boot: int, step: int, kind: type) -> None:
         """Claims about the machine itself; only it answers by raising, and not beyond reason."""
         incarnation, before = first_incarnation(Boot(boot)) + step, self.own
@@ -207,15 +199,11 @@ class Membership(RuleBasedStateMachine):
         if hasattr(self, "swim"):
             self.gone = self.gone or self.swim._left
             table = self.swim._core.table
-            assert table.live == sum(
-                one.state in (State.ALIVE, State.SUSPECT) for one in table.members.values()
-            )
+            assert table.live == sum(one.state in (State.ALIVE, State.SUSPECT) for one in table.members.values())
 
 
 def test_the_machine_follows_the_reference_order() -> None:
     run_state_machine_as_test(
         Membership,
-        settings=settings(
-            max_examples=60, stateful_step_count=40, deadline=None, database=None, derandomize=True
-        ),
+        settings=settings(max_examples=60, stateful_step_count=40, deadline=None, database=None, derandomize=True),
     )

@@ -156,9 +156,7 @@ class Hostile:
     def _client(self, aim: Aim, odd: float = 0.12) -> int:
         if self.rng.random() >= odd:
             return aim.client
-        return self.rng.choice(
-            (aim.other, aim.client + 1, aim.client | 1 << 53, aim.client + (1 << 32), *ODD_NUMBERS)
-        )
+        return self.rng.choice((aim.other, aim.client + 1, aim.client | 1 << 53, aim.client + (1 << 32), *ODD_NUMBERS))
 
     def _clock(self, aim: Aim) -> int:
         if self.rng.random() < 0.85:
@@ -233,7 +231,6 @@ class Hostile:
     def _deletes(self, aim: Aim) -> Deletes:
         rng = self.rng
         ranges = tuple(
-            (rng.choice((0, aim.clock, *ODD_NUMBERS)), rng.choice((1, *ODD_NUMBERS)))
-            for _ in range(rng.randint(1, 3))
+            (rng.choice((0, aim.clock, *ODD_NUMBERS)), rng.choice((1, *ODD_NUMBERS))) for _ in range(rng.randint(1, 3))
         )
         return Deletes(self._client(aim, 0.3), ranges, self._count())

@@ -40,9 +40,7 @@ def number(boot: int, step: int = 0) -> int:
 class Peer:
     """One node as others see it; `step` is how often it raised its incarnation in this life."""
 
-    def __init__(
-        self, name: str, *, boot: int = 1, step: int = 0, address: str | None = None, **facts: object
-    ) -> None:
+    def __init__(self, name: str, *, boot: int = 1, step: int = 0, address: str | None = None, **facts: object) -> None:
         self.id = NodeId(name)
         self.boot = Boot(boot)
         self.step = step
@@ -97,11 +95,7 @@ def said(effects: Sequence[Effect], to: str | None = None) -> list[Message]:
 
 
 def changes(effects: Sequence[Effect]) -> list[tuple[str, State, State | None]]:
-    return [
-        (effect.member.id, effect.member.state, effect.before)
-        for effect in effects
-        if isinstance(effect, Changed)
-    ]
+    return [(effect.member.id, effect.member.state, effect.before) for effect in effects if isinstance(effect, Changed)]
 
 
 def run(swim: Swim, start: float, end: float) -> list[tuple[float, Effect]]:

@@ -140,9 +140,7 @@ def test_a_member_that_withdraws_its_report_no_longer_counts() -> None:
     assert boot_reused(swim, 2.1) == []
 
 
-@pytest.mark.parametrize(
-    "address", ["nonsense", "*:5", "a b:1", "a:b:1", "[zz]:1", ":1", "a:", "a:123456", "a/b:1"]
-)
+@pytest.mark.parametrize("address", ["nonsense", "*:5", "a b:1", "a:b:1", "[zz]:1", ":1", "a:", "a:123456", "a/b:1"])
 def test_an_invalid_address_is_refused(address: str) -> None:
     """It would spread and could not be dialled. The timers of a node stopped at the first one."""
     swim, (_, evil, *_) = mesh()
@@ -154,9 +152,7 @@ def test_an_invalid_address_is_refused(address: str) -> None:
     assert swim.rejected == 3
 
 
-@pytest.mark.parametrize(
-    "address", ["127.0.0.1:1", "[::1]:65535", "[fe80::1%eth0]:80", "host-1.example:8701"]
-)
+@pytest.mark.parametrize("address", ["127.0.0.1:1", "[::1]:65535", "[fe80::1%eth0]:80", "host-1.example:8701"])
 def test_addresses_of_every_form_are_taken(address: str) -> None:
     swim = machine()
     peer = Peer("p", address=address)

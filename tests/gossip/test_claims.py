@@ -27,9 +27,7 @@ def test_a_suspicion_that_nobody_refutes_ends_in_death_after_the_formula_says() 
     assert changes(b.says(swim, a.suspect("b"), now=2.0)) == [("a", State.SUSPECT, State.ALIVE)]
     c.says(swim, a.suspect("c"), now=3.0)
     d.says(swim, a.suspect("d"), now=4.0)
-    deaths = [
-        at for at, effect in run(swim, 4.0, 8.0) if changes([effect]) == [("a", State.DEAD, State.SUSPECT)]
-    ]
+    deaths = [at for at, effect in run(swim, 4.0, 8.0) if changes([effect]) == [("a", State.DEAD, State.SUSPECT)]]
     assert deaths == [pytest.approx(6.0)]
 
 
@@ -48,9 +46,7 @@ def test_a_repeated_accusation_is_passed_on_only_for_a_new_accuser() -> None:
     a, b, *_ = acquainted(swim, "a", "b", "c", "d", "e")
     b.says(swim, a.suspect("b"))
     for sequence in range(swim._core.config.retransmits(6)):
-        b.says(
-            swim, Ping(sequence, ME)
-        )  # each answer carries all news, until they have been told often enough
+        b.says(swim, Ping(sequence, ME))  # each answer carries all news, until they have been told often enough
     assert said(b.says(swim, a.suspect("b"), Ping(1, ME))) == [Ack(1)]
     assert said(b.says(swim, a.suspect("c"), Ping(2, ME))) == [Ack(2), a.suspect("c")]
 
@@ -114,10 +110,7 @@ def test_left_is_told_from_dead() -> None:
     assert changes(b.says(swim, a.dead(), a.suspect("b"), a.alive())) == []
     assert changes(c.says(swim, c.departed())) == [("c", State.LEFT, State.DEAD)]
     probed = {
-        message.target
-        for _, effect in run(swim, 1.0, 20.0)
-        for message in said([effect])
-        if isinstance(message, Ping)
+        message.target for _, effect in run(swim, 1.0, 20.0) for message in said([effect]) if isinstance(message, Ping)
     }
     assert probed == {"b"}
 
@@ -286,8 +279,6 @@ def test_a_departure_is_not_refuted_by_its_subject_while_it_leaves() -> None:
     swim = machine()
     a, *_ = acquainted(swim, "a", "b", "c", "d", "e")
     swim.handle(Leave(), 1.0)
-    a.says(
-        swim, Peer("me").suspect("a"), Peer("me", step=3).alive(), Departed(ME, a.boot, number(1)), now=1.05
-    )
+    a.says(swim, Peer("me").suspect("a"), Peer("me", step=3).alive(), Departed(ME, a.boot, number(1)), now=1.05)
     assert swim.members[ME].state is State.LEFT
     assert swim.members[ME].incarnation == number(1)

@@ -122,9 +122,7 @@ def test_a_node_restored_from_an_old_backup_is_still_answered() -> None:
     later.says(swim, later.alive(), now=2.0)
     assert Ack(7) in said(restored.says(swim, Ping(7, ME), now=3.0))
     answer = said(restored.syncs(swim, restored.record(), answer=True, now=3.0))
-    told = [
-        record.boot for one in answer if isinstance(one, Sync) for record in one.records if record.id == EVIL
-    ]
+    told = [record.boot for one in answer if isinstance(one, Sync) for record in one.records if record.id == EVIL]
     assert told == [9]
 
 

@@ -29,9 +29,7 @@ def reference(incarnation: int, state: State, held: int, held_state: State) -> b
 
 @pytest.mark.parametrize(("state", "held_state"), list(itertools.product(STATES, STATES)))
 @pytest.mark.parametrize(("incarnation", "held"), list(itertools.product(range(3), range(3))))
-def test_precedence_is_the_published_order(
-    state: State, held_state: State, incarnation: int, held: int
-) -> None:
+def test_precedence_is_the_published_order(state: State, held_state: State, incarnation: int, held: int) -> None:
     known = Member(NodeId("a"), Boot(0), held, held_state, "a:1", meta(), 0.0)
     assert precedes(incarnation, state, known) == reference(incarnation, state, held, held_state)
 
@@ -71,9 +69,7 @@ def test_claims_in_any_order_end_in_the_same_belief(claims: list[tuple[int, int,
 
 
 def test_meta_of_512_bytes_is_taken_and_one_more_is_refused_by_the_name_of_its_field() -> None:
-    spare = (
-        META_BYTES - len(encode_meta(Meta(name="", machine="x" * 200))) - 2
-    )  # a str above 255 has a longer head
+    spare = META_BYTES - len(encode_meta(Meta(name="", machine="x" * 200))) - 2  # a str above 255 has a longer head
     encode_meta(Meta(name="n" * spare, machine="x" * 200))
     with pytest.raises(MetaTooLarge, match=r"512 are allowed; shorten 'machine'"):
         encode_meta(Meta(name="n" * 100, machine="x" * 400))

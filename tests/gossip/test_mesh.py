@@ -19,9 +19,7 @@ LOCAL = SwimConfig.local()
 BAD = Link(delay=(0.0005, 0.01), loss=0.02, duplication=0.05, reorder=0.1)
 
 
-def mesh_of(
-    n: int, seed: int, *, config: SwimConfig = LOCAL, link: Link | None = None, logged: bool = False
-) -> Mesh:
+def mesh_of(n: int, seed: int, *, config: SwimConfig = LOCAL, link: Link | None = None, logged: bool = False) -> Mesh:
     print(f"n={n} seed={seed}")
     mesh = Mesh(seed, config=config, link=link, logged=logged)
     mesh.grow(n)
@@ -171,9 +169,7 @@ def test_two_with_one_key_are_told_of_on_both_sides(seed: int) -> None:
     assert [observer for observer, _ in mesh.conflicts if observer != "n1"]
 
 
-@pytest.mark.parametrize(
-    ("n", "frozen", "running"), [(100, 8.0, 1.0), (40, 5.0, 1.0), (40, 2.0, 0.5), (40, 20.0, 2.0)]
-)
+@pytest.mark.parametrize(("n", "frozen", "running"), [(100, 8.0, 1.0), (40, 5.0, 1.0), (40, 2.0, 0.5), (40, 20.0, 2.0)])
 @pytest.mark.slow
 def test_frozen_members_never_bury_healthy_ones(n: int, frozen: float, running: float) -> None:
     mesh = settled(n, 1, SwimConfig.lan(), Link())
@@ -214,9 +210,7 @@ def test_plain_loss_of_a_quarter_makes_few_suspicions(seed: int) -> None:
 
 
 @pytest.mark.parametrize(("n", "suspected", "dead", "known"), [(3, 1.8, 5.8, 6.0), (10, 1.9, 5.9, 6.2)])
-def test_a_crash_is_known_when_the_reference_says(
-    n: int, suspected: float, dead: float, known: float
-) -> None:
+def test_a_crash_is_known_when_the_reference_says(n: int, suspected: float, dead: float, known: float) -> None:
     figures = Figures()
     for seed in range(40):
         crash(settled(n, seed, SwimConfig.lan(), Link()), figures)

@@ -34,9 +34,7 @@ def test_a_probe_goes_direct_then_through_helpers_then_accuses() -> None:
     peers = {peer.id: peer for peer in acquainted(swim, "a", "b", "c", "d", "e")}
     at, ping = first_ping(swim)
     effects = run(swim, at, at + 1.0)
-    requests = [
-        (when, one) for when, effect in effects for one in said([effect]) if isinstance(one, PingRequest)
-    ]
+    requests = [(when, one) for when, effect in effects for one in said([effect]) if isinstance(one, PingRequest)]
     assert [round(when - at, 6) for when, _ in requests] == [0.5] * 3
     assert {one.target for _, one in requests} == {ping.target}
     assert swim.members[ping.target].state is State.SUSPECT
@@ -186,9 +184,7 @@ def test_a_node_answers_only_for_itself() -> None:
 def test_an_unknown_pinger_is_answered_at_the_address_that_it_names() -> None:
     swim = machine()
     effects = Peer("new", address="new:5").says(swim, Ping(1, ME))
-    assert [(effect.to, effect.address) for effect in effects if isinstance(effect, Send)] == [
-        ("new", "new:5")
-    ]
+    assert [(effect.to, effect.address) for effect in effects if isinstance(effect, Send)] == [("new", "new:5")]
 
 
 def test_a_helper_says_nack_at_four_fifths_of_the_timeout_and_still_passes_a_late_ack_on() -> None:
@@ -225,9 +221,7 @@ def test_judgement_after_a_standstill_waits_for_what_has_come_in() -> None:
     assert swim.members[ping.target].state is State.ALIVE
     assert swim.health == 1
     later = run(swim, thawed, thawed + 1.0)
-    assert not [one for _, effect in later for one in changes([effect])], (
-        "after 8 s of lag nobody is accused for 5 s"
-    )
+    assert not [one for _, effect in later for one in changes([effect])], "after 8 s of lag nobody is accused for 5 s"
 
 
 def test_judgement_that_is_late_again_is_not_put_off_again() -> None:

@@ -112,9 +112,7 @@ async def test_a_dead_node_is_named(nodes: list[App]) -> None:
 
 
 @pytest.mark.parametrize("alone", [False, True])
-async def test_a_replaced_log_stays_suspect_when_it_outgrows_the_true_one(
-    nodes: list[App], *, alone: bool
-) -> None:
+async def test_a_replaced_log_stays_suspect_when_it_outgrows_the_true_one(nodes: list[App], *, alone: bool) -> None:
     """In a mesh it does not help to remove the node's own copy of the heads too."""
     first, app = nodes
     if alone:

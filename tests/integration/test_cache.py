@@ -67,16 +67,12 @@ async def hits(app: App) -> dict[str, float]:
     """Level -> look-ups, as the metrics of the node tell them."""
     headers = {"Authorization": f"Bearer {app.api_token.path.read_text().strip()}"}
     async with aiohttp.request("GET", f"{app.url}/metrics", headers=headers) as answer:
-        found = re.findall(
-            r'^collect_cache_lookups_total.*level="(\w+)".* (\S+)$', await answer.text(), re.MULTILINE
-        )
+        found = re.findall(r'^collect_cache_lookups_total.*level="(\w+)".* (\S+)$', await answer.text(), re.MULTILINE)
     return {level: float(count) for level, count in found}
 
 
 @pytest.mark.slow
-async def test_the_cache_works_without_redis_and_fills_it_again(
-    stack: AsyncExitStack, tmp_path: Path
-) -> None:
+async def test_the_cache_works_without_redis_and_fills_it_again(stack: AsyncExitStack, tmp_path: Path) -> None:
     port = free_ports(1)
     (tmp_path / "node.toml").write_text(f'[stores.redis]\nurl = "redis://127.0.0.1:{port}"\n')
     with run_redis(tmp_path, port=port):
@@ -99,9 +95,7 @@ async def test_the_cache_works_without_redis_and_fills_it_again(
 
 
 @pytest.mark.slow
-async def test_the_check_of_redis_can_be_cancelled_at_any_moment(
-    tmp_path: Path, stack: AsyncExitStack
-) -> None:
+async def test_the_check_of_redis_can_be_cancelled_at_any_moment(tmp_path: Path, stack: AsyncExitStack) -> None:
     level = RedisLevel(StoreConfig(url=stack.enter_context(run_redis(tmp_path))))
     for turns in range(1, 12):
         await level.get(["connect"])

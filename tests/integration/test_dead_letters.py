@@ -124,9 +124,7 @@ async def test_a_run_fails_at_its_commit_and_is_retried(client: Client, store: S
     await check(client, task, store)
 
 
-async def test_progress_reports_are_lost(
-    client: Client, store: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_progress_reports_are_lost(client: Client, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     """So it is while the steward is dead, and the shard goes on at another node."""
     monkeypatch.setattr(Progress, "_send", lambda *_: None)
     await check(client, await submit(client, "steady", room=1), store)

@@ -57,9 +57,7 @@ class Lab:
         folder = f"out{len(list(self.root.glob('out*')))}"
         spec = {"source": source, "sink": {"plugin": "jsonl", "path": folder}, "retry": {"attempts": 1}}
         task = await over(self.client, (await self.client.submit_task(spec | more)).id)
-        lines = [
-            line for file in (self.root / folder).rglob("*.jsonl") for line in file.read_text().splitlines()
-        ]
+        lines = [line for file in (self.root / folder).rglob("*.jsonl") for line in file.read_text().splitlines()]
         return task, list(map(json.loads, lines))
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
@@ -118,12 +116,8 @@ async def test_an_invalid_or_foreign_host_is_refused_at_submit(lab: Lab) -> None
         assert reason in str(refused.value.problem.errors)
 
 
-@pytest.mark.parametrize(
-    "params", [{"status": 400}, {"status": 200}, {"status": 500, "charset": "utf-16"}], ids=str
-)
-async def test_an_expression_never_sees_a_secret_that_the_server_repeats(
-    lab: Lab, params: dict[str, Any]
-) -> None:
+@pytest.mark.parametrize("params", [{"status": 400}, {"status": 200}, {"status": 500, "charset": "utf-16"}], ids=str)
+async def test_an_expression_never_sees_a_secret_that_the_server_repeats(lab: Lab, params: dict[str, Any]) -> None:
     _, (record,) = await lab.run({
         "plugin": "http", "url": f"{lab.url}/echo", "params": {"key": KEY, **params},
         "answers": [{"status": params["status"], "means": "records"}],
@@ -207,9 +201,7 @@ async def test_a_compressed_file_cannot_fill_the_folder_of_a_tenant(lab: Lab) ->
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "a.jsonl.gz").write_bytes(gzip.compress((b'{"a":"' + b"x" * 99_991 + b'"}\n') * 100) * 11)
     source, sink = {"plugin": "jsonl", "path": "a.jsonl.gz"}, {"plugin": "jsonl", "path": "out"}
-    task = await lab.client.submit_task(
-        {"tenant": "bomb", "source": source, "sink": sink, "limits": {"shards": 1}}
-    )
+    task = await lab.client.submit_task({"tenant": "bomb", "source": source, "sink": sink, "limits": {"shards": 1}})
     async with asyncio.timeout(60):
         while "quota" not in str(await lab.client.request("GET", f"/v1/tasks/{task.id}/shards", list)):
             assert (await lab.client.get_task(task.id)).state != "succeeded"

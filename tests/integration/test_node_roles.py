@@ -18,9 +18,7 @@ async def test_each_node_does_only_what_its_role_says(tmp_path: Path) -> None:
     with ExitStack() as stack:
 
         def start(role: str, join: str | None = None) -> RunningNode:
-            return stack.enter_context(
-                closing(RunningNode(tmp_path, role, join=join, settings={"node.roles": role}))
-            )
+            return stack.enter_context(closing(RunningNode(tmp_path, role, join=join, settings={"node.roles": role})))
 
         api = start("api")
         await ready(api.app)
@@ -40,9 +38,7 @@ async def test_each_node_does_only_what_its_role_says(tmp_path: Path) -> None:
             assert not any(ledger.heads for ledger in list(collect.app.core.replicator.ledgers.values()))
             await until(lambda: store.app.core.leases.maps.settled, "the node that stores votes")
             await answered(lambda: client.acquire_lock("any", ttl=1), "a node without a vote gets a lock")
-            assert all(
-                node.roles == [node.name] and not node.draining for node in (await client.get_cluster()).nodes
-            )
+            assert all(node.roles == [node.name] and not node.draining for node in (await client.get_cluster()).nodes)
             for path, status in (("/v1/tasks", 503), ("/", 503), ("/healthz", 200), ("/metrics", 200)):
                 async with http.get(store.url + path) as response:
                     assert response.status == status

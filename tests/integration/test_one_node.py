@@ -31,9 +31,7 @@ async def api() -> AsyncIterator[tuple[str, list[str]]]:
         if heard[-1] != f"Bearer {CANARY}":
             return web.json_response({"error": f"bad token; not {CANARY}"}, status=401)
         if len(heard) == 2:
-            return web.json_response(
-                {"error": f"slow down, {CANARY}"}, status=429, headers={"Retry-After": "1"}
-            )
+            return web.json_response({"error": f"slow down, {CANARY}"}, status=429, headers={"Retry-After": "1"})
         page = int(request.query["page"])
         rows = [{"id": page * 10 + n, "seen_by": CANARY if page == 1 and n == 3 else "x"} for n in range(10)]
         return web.json_response({"items": rows if page <= 4 else []})
@@ -121,9 +119,7 @@ async def test_a_failing_source_shows_and_its_secret_does_not(
     assert leaks(tmp_path, f"{CANARY}-wrong") == []
 
 
-async def test_without_the_allowance_a_private_address_is_refused(
-    tmp_path: Path, api: tuple[str, list[str]]
-) -> None:
+async def test_without_the_allowance_a_private_address_is_refused(tmp_path: Path, api: tuple[str, list[str]]) -> None:
     url, heard = api
     async with Mesh(tmp_path, ["a"]) as mesh:
         node = mesh.nodes[0]
@@ -188,9 +184,7 @@ async def test_dead_letters_are_edited_and_replayed_into_the_sink(tmp_path: Path
         (mesh.root / "rows.csv").write_text("id,value\n1,one\n2\n3,three\n")
         node = mesh.nodes[0]
         sink = {"plugin": "sqlite", "path": "rows.db", "table": "rows", "key": ["id"], "mode": "upsert"}
-        task = await submit(
-            node, {"name": "l", "source": {"plugin": "csv", "path": "rows.csv"}, "sink": sink}
-        )
+        task = await submit(node, {"name": "l", "source": {"plugin": "csv", "path": "rows.csv"}, "sink": sink})
         assert (await finished(node, task.id)).state == "partial"
         async with node.client() as client:
             (letter,) = (await client.list_dead_letters(task.id)).items

@@ -93,9 +93,7 @@ async def test_a_secret_stored_through_one_node_is_used_by_the_other(
     assert CANARY not in logged + str(change) + str(known)
 
 
-async def test_a_bound_secret_is_refused_to_another_host_at_submit(
-    clients: list[Client], listener: Listener
-) -> None:
+async def test_a_bound_secret_is_refused_to_another_host_at_submit(clients: list[Client], listener: Listener) -> None:
     await clients[0].store_secret("API", CANARY, hosts=["api.example.com"])
     for client in clients:
         with pytest.raises(ProblemError, match=BOUND) as refused:
@@ -126,9 +124,7 @@ async def test_a_task_from_before_the_binding_does_not_get_the_secret(
     assert CANARY not in errors + "".join(capfd.readouterr())
 
 
-@pytest.mark.parametrize(
-    "body", [f'"{CANARY}"', f'{{"value": ["{CANARY}"]}}', '{"value": 7700141}', '{"value": ""}']
-)
+@pytest.mark.parametrize("body", [f'"{CANARY}"', f'{{"value": ["{CANARY}"]}}', '{"value": 7700141}', '{"value": ""}'])
 async def test_no_error_repeats_a_value(clients: list[Client], body: str) -> None:
     with pytest.raises(ProblemError) as refused:
         await clients[0].request("PUT", "/v1/secrets/API", Any, body=body.encode())

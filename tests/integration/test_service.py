@@ -105,9 +105,7 @@ async def test_a_service_of_ones_own(other: App) -> None:
         with pytest.raises(ProblemError, match="no task may be called notes"):
             await client.replace_task("note", {**task, "name": "notes"})
         async with asyncio.timeout(60):
-            while "notes are an example with 2 authors" not in "\n".join(
-                (await client.get_cluster()).warnings
-            ):
+            while "notes are an example with 2 authors" not in "\n".join((await client.get_cluster()).warnings):
                 await asyncio.sleep(0.05)
         await until((other.config.node.data_dir / "authors").exists, "the authors are saved")
         assert "/v1/notes" in (await client.get_openapi())["paths"]

@@ -65,9 +65,7 @@ class Copy:
     async def start(self, **more: Any) -> None:
         source = {"plugin": "sql", "path": f"{self.name}.db", "table": "orders"}
         async with self.client() as client:
-            await client.submit_task(
-                {"name": self.name, "source": source, "sink": self.destination.sink, **more}
-            )
+            await client.submit_task({"name": self.name, "source": source, "sink": self.destination.sink, **more})
 
     async def wait(self) -> Task:
         async with self.client() as client:
@@ -92,9 +90,7 @@ class Copy:
         self.node = node
         await asyncio.sleep(1)  # the ids of runs sort by their second, and no real restore is faster
         async with self.client() as client:
-            assert [answer.result for answer in await client.import_tasks(ImportRequest([history]))] == [
-                "imported"
-            ]
+            assert [answer.result for answer in await client.import_tasks(ImportRequest([history]))] == ["imported"]
 
     def assert_complete(self, task: Task) -> None:
         assert task.state == "succeeded", task.reason
@@ -332,17 +328,13 @@ async def test_another_mesh_takes_a_sink_over_only_on_request(copy: Copy, meshes
     assert "another task with the same name" in (task.reason or "")
     assert (task.state, copy.destination.ids()) == ("failed", old)
     assert (await copy.run("--full-refresh")).state == "succeeded"
-    assert copy.destination.ids() == (
-        sorted(old + copy.ids) if isinstance(copy.destination, RedisList) else copy.ids
-    )
+    assert copy.destination.ids() == (sorted(old + copy.ids) if isinstance(copy.destination, RedisList) else copy.ids)
     copy.node = meshes[0]
     copy.assert_stopped(await copy.run(), "another task with the same name", "--full-refresh")
 
 
 @on("folder")
-async def test_small_tasks_with_the_same_key_in_another_mesh_are_stopped(
-    copy: Copy, meshes: list[RunningNode]
-) -> None:
+async def test_small_tasks_with_the_same_key_in_another_mesh_are_stopped(copy: Copy, meshes: list[RunningNode]) -> None:
     sinks = [Folder(copy.node.root).sink for _ in range(4)]
     lines = [json.dumps({"source": {"plugin": "bench", "records": 2}, "sink": sink}) for sink in sinks]
     for node, state in zip(meshes, ["succeeded", "failed"], strict=True):
@@ -366,9 +358,7 @@ async def test_a_mesh_that_went_back_stores_nothing_twice(copy: Copy, meshes: li
 
 
 @on("sqlite")
-async def test_a_mesh_that_went_back_continues_if_the_sink_has_a_key(
-    copy: Copy, meshes: list[RunningNode]
-) -> None:
+async def test_a_mesh_that_went_back_continues_if_the_sink_has_a_key(copy: Copy, meshes: list[RunningNode]) -> None:
     copy.grow()
     await copy.submit(**INCREMENTAL, sink={**copy.destination.sink, "key": ["id"]})
     history = await copy.export()
@@ -394,9 +384,7 @@ def _remove_identity(destination: Destination) -> None:
         owner.write_text(json.dumps({"version": 1, "task": json.loads(owner.read_text())["task"]}))
     else:
         state = destination.backup()
-        destination.restore(
-            {name: state[name] for name in state.keys() - {"_collect_identities", "_collect_counts"}}
-        )
+        destination.restore({name: state[name] for name in state.keys() - {"_collect_identities", "_collect_counts"}})
 
 
 @on("folder", "sqlite")

@@ -70,9 +70,7 @@ async def test_a_task_that_is_replaced_says_what_becomes_of_its_rows(tmp_path: P
         assert "replaces everything collected" in warning
         source = {"plugin": "http", "url": "http://127.0.0.1:9/"}
         await client.replace_task("put", {**spec, "source": source})
-        assert (
-            await client.replace_task("put", {**spec, "source": {**source, "timeout": 60}})
-        ).warnings == []
+        assert (await client.replace_task("put", {**spec, "source": {**source, "timeout": 60}})).warnings == []
 
 
 async def test_what_is_covered_of_one_field_is_not_of_another(tmp_path: Path) -> None:

@@ -47,9 +47,7 @@ class Provider:
         return web.json_response({name: f"{request.url.origin()}{path}" for name, path in paths.items()})
 
     async def keys(self, _: web.Request) -> web.Response:
-        return web.json_response(
-            {"keys": [{**RSAAlgorithm.to_jwk(KEY.public_key(), as_dict=True), "kid": "1"}]}
-        )
+        return web.json_response({"keys": [{**RSAAlgorithm.to_jwk(KEY.public_key(), as_dict=True), "kid": "1"}]})
 
     async def authorize(self, request: web.Request) -> web.Response:
         asked, code = request.query, secrets.token_hex()
@@ -61,9 +59,7 @@ class Provider:
         assert request.headers["Authorization"] == f"Basic {base64.b64encode(b'collect:hush').decode()}"
         form = await request.post()
         asked = self._codes.pop(str(form["code"]), {})
-        proof = base64.urlsafe_b64encode(
-            hashlib.sha256(str(form["code_verifier"]).encode()).digest()
-        ).decode()[:-1]
+        proof = base64.urlsafe_b64encode(hashlib.sha256(str(form["code_verifier"]).encode()).digest()).decode()[:-1]
         if (asked.get("code_challenge"), asked.get("redirect_uri")) != (proof, form["redirect_uri"]):
             return web.json_response({"error": "invalid_grant"}, status=400)
         claims = {
@@ -90,9 +86,7 @@ async def provider_of(node: RunningNode) -> AsyncIterator[Provider]:
     made, app = Provider(), web.Application()
     app.router.add_get("/.well-known/openid-configuration", made.describe)
     app.router.add_get("/me", made.describe_user)
-    app.add_routes(
-        [web.get("/keys", made.keys), web.get("/authorize", made.authorize), web.post("/token", made.token)]
-    )
+    app.add_routes([web.get("/keys", made.keys), web.get("/authorize", made.authorize), web.post("/token", made.token)])
     async with TestServer(app) as server, Client([node.url]) as client:
         value = {
             "issuer": f"http://127.0.0.1:{server.port}",

@@ -68,18 +68,13 @@ def test_a_wildcard_is_never_advertised() -> None:
         ({"lo": ["127.0.0.1", "::1"], "eth0": ["fe80::1%eth0", "fd00::5"]}, "127.0.0.1"),
     ],
 )
-def test_a_network_without_a_gateway(
-    monkeypatch: pytest.MonkeyPatch, own: dict[str, list[str]], told: str
-) -> None:
+def test_a_network_without_a_gateway(monkeypatch: pytest.MonkeyPatch, own: dict[str, list[str]], told: str) -> None:
     """Without a route to the outside, it is the address of an interface: IPv4 if there is one."""
 
     def family(address: str) -> socket.AddressFamily:
         return socket.AF_INET6 if ":" in address else socket.AF_INET
 
-    found = {
-        name: [SimpleNamespace(address=each, family=family(each)) for each in held]
-        for name, held in own.items()
-    }
+    found = {name: [SimpleNamespace(address=each, family=family(each)) for each in held] for name, held in own.items()}
     monkeypatch.setattr(addresses, "_routed", lambda *_: "")
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: found)
     states = {name: SimpleNamespace(isup=name != "down0") for name in own}

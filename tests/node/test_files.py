@@ -70,9 +70,7 @@ def test_a_later_format_is_refused_with_the_version_to_start(tmp_path: Path) -> 
     assert contents(tmp_path) == before
 
 
-@pytest.mark.parametrize(
-    "text", ["", "format = x\nversion = 1\n", "format = 1", "format = 0\nversion = 1\n", "\0"]
-)
+@pytest.mark.parametrize("text", ["", "format = x\nversion = 1\n", "format = 1", "format = 0\nversion = 1\n", "\0"])
 def test_a_damaged_format_is_refused_by_name(tmp_path: Path, text: str) -> None:
     (tmp_path / "format").write_text(text)
     with pytest.raises(CannotStart, match=r"/format does not say which format"):

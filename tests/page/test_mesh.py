@@ -157,6 +157,4 @@ async def hold(tab: Tab, client: Client) -> None:
     await tab.click("Undo the rate")
     await until(unlimited, "the rate is undone")
     await visit(tab, "nodes")
-    await press(
-        tab, ("Drain", "Take it back into work"), ("Take it back into work", "takes work and data again")
-    )
+    await press(tab, ("Drain", "Take it back into work"), ("Take it back into work", "takes work and data again"))

@@ -80,9 +80,7 @@ async def test_the_page_runs_no_code_but_its_own(node: RunningNode) -> None:
                 assert response.status == 200
                 assert response.headers["Content-Security-Policy"] == POLICY["Content-Security-Policy"]
                 text = await response.text()
-                assert not re.search(
-                    r"<script(?![^>]* src=)|<style| style=| on\w+=|https?://(?!www\.w3\.org)", text
-                )
+                assert not re.search(r"<script(?![^>]* src=)|<style| style=| on\w+=|https?://(?!www\.w3\.org)", text)
         async with http.get("/page/..%2fservice.py") as response:
             assert response.status == 404
     assert "unsafe" not in POLICY["Content-Security-Policy"]
@@ -122,9 +120,7 @@ async def test_tasks_are_found_marked_paused_and_resumed(node: RunningNode, tab:
 
 
 @BROWSER
-async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(
-    node: RunningNode, tab: Tab
-) -> None:
+async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(node: RunningNode, tab: Tab) -> None:
     await tab.visit("#/tasks/aside/errors")
     await tab.sees("Records that were set aside")
     await tab.page.click("summary")
@@ -209,9 +205,7 @@ async def test_a_tenant_can_open_every_view_that_it_is_offered(node: RunningNode
         task = await client.submit_task({**YEARLY, "name": "leads"})
         await tab.sign_in(node.url, client)
         await tab.sees("Nothing has failed")
-        views = await tab.page.evaluate(
-            "[...document.querySelectorAll('#top nav a')].map((link) => link.hash)"
-        )
+        views = await tab.page.evaluate("[...document.querySelectorAll('#top nav a')].map((link) => link.hash)")
         for view in (*views[1:], f"#/tasks/{task.id}"):
             await tab.visit(view)
             assert not re.search("hostile|Drain|NaN|undefined", await tab.text()), view

@@ -105,9 +105,7 @@ class Copy:
                         assert len(batches) < 200, "the shard does not end"
                 if not batches:
                     break
-                for batch in batches[
-                    : self._chance.choice([1, 200, 200])
-                ]:  # the rest is lost, and read again
+                for batch in batches[: self._chance.choice([1, 200, 200])]:  # the rest is lost, and read again
                     records = [{"n": record["n"], "v": record["v"]} for record in batch.records]
                     await sink.write(msgspec.structs.replace(batch, records=records, fields={}))
                     self.dead_letters.update((letter.raw["n"], letter.raw["v"]) for letter in batch.rejected)

@@ -109,9 +109,7 @@ def connect(url: str) -> Iterator[Session]:
     settings = {"host": place.host, "port": place.port, "user": place.user, "database": place.database}
 
     async def start() -> Any:
-        return await (
-            asyncpg.connect(**settings) if postgres else asyncmy.connect(**settings, autocommit=True)
-        )
+        return await (asyncpg.connect(**settings) if postgres else asyncmy.connect(**settings, autocommit=True))
 
     async def fetch(statement: str) -> Any:
         if postgres:

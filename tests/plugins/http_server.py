@@ -108,9 +108,7 @@ def always(response: Callable[[], web.Response]) -> Handler:
 
 async def by_cursor(request: web.Request) -> web.Response:
     at = int(request.query.get("after", "0"))
-    return web.json_response(
-        {"items": ITEMS[at : at + 4], "meta": {"next": str(at + 4) if at + 4 < 10 else None}}
-    )
+    return web.json_response({"items": ITEMS[at : at + 4], "meta": {"next": str(at + 4) if at + 4 < 10 else None}})
 
 
 BY_CURSOR: dict[str, Any] = {

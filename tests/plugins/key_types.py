@@ -53,9 +53,7 @@ POSTGRESQL = {
     "timestamptz": [*TIMES, *quote("infinity|-infinity|0044-03-15 10:00+00 BC|2024-10-27 12:00:00.25+02")],
     "time": quote(f"{CLOCK}|24:00:00"),
     "timetz": quote("10:00+00|11:00+01|09:00-02|10:00:00.5+00|23:00+14|01:00-10"),
-    "interval": quote(
-        "-1 day|0|9 hours|10 hours|1 day|24 hours|1 month|29 days|1 year -1 second|0.5 seconds"
-    ),
+    "interval": quote("-1 day|0|9 hours|10 hours|1 day|24 hours|1 month|29 days|1 year -1 second|0.5 seconds"),
     "stage": STAGES.split(", "),
     "stage_domain": STAGES.split(", "),
     "amount_domain": DECIMALS,

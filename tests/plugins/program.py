@@ -10,9 +10,7 @@ import sys
 from pathlib import Path
 
 if __name__ == "__main__":
-    files = [
-        word for word in (*sys.argv, os.environ.get("COLLECT_CONFIG_FILE", "")) if word.endswith(".json")
-    ]
+    files = [word for word in (*sys.argv, os.environ.get("COLLECT_CONFIG_FILE", "")) if word.endswith(".json")]
     given = {Path(file).stem: json.loads(Path(file).read_text()) for file in files}
     config = given["config"]
     if {"--discover", "discover"} & set(sys.argv):

@@ -35,9 +35,7 @@ from tests.node.transport.kit import until
 PROGRAM = (sys.executable, "-IS", str(Path(__file__).with_name("program.py")))
 COUNTER = """n=${COLLECT_CURSOR:-0}; while [ $n -lt 8 ]; do n=$((n + 1)); echo "{\\"id\\": $n}"
 [ $((n % 3)) != 0 ] || echo "{\\"cursor\\": $n}"; done"""
-SCHEMA = {
-    "properties": {"id": {"type": "integer"}, "at": {"type": ["null", "string"], "format": "date-time"}}
-}
+SCHEMA = {"properties": {"id": {"type": "integer"}, "at": {"type": ["null", "string"], "format": "date-time"}}}
 CATALOG = {"streams": [{"tap_stream_id": name, "schema": SCHEMA} for name in ("orders", "users")]}
 
 
@@ -106,9 +104,7 @@ async def test_a_failure_has_the_programs_words_and_no_half_record(bridge: Bridg
 
 
 async def test_a_program_waits_for_its_reader_and_ends_with_its_children(bridge: Bridge) -> None:
-    script = (
-        """sleep 600 & echo "{\\"child\\": $!, \\"folder\\": \\"$TMPDIR\\", \\"own\\": $$}"; exec yes {}"""
-    )
+    script = """sleep 600 & echo "{\\"child\\": $!, \\"folder\\": \\"$TMPDIR\\", \\"own\\": $$}"; exec yes {}"""
     batches = (await bridge.make(ExecSource, script)).collect(shard())
     (said,) = (await anext(batches)).records
     child = psutil.Process(said["child"])
@@ -215,9 +211,7 @@ async def test_a_tap_gets_its_catalog_and_state_but_no_other_secret(
     ]
     method = {"replication-method": "LOG_BASED"}
     config = {"catalog": CATALOG, "print": lines}
-    tap = await bridge.make(
-        TapSource, config=config, streams=["o*"], metadata={"orders": method}, catalog_ttl=60
-    )
+    tap = await bridge.make(TapSource, config=config, streams=["o*"], metadata={"orders": method}, catalog_ttl=60)
     first, *_, last = await read(tap)
     assert (first.stream, first.records, first.fields["at"]) == ("orders", [{"id": 1}], "timestamp")
     await read(tap, since=last.end)

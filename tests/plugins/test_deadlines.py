@@ -112,11 +112,7 @@ async def prepare(plugin: str, server: str, host: str, seconds: float) -> dict[s
         case "rabbitmq":
             queue = Queue(server)
             await queue.put(RECORDS)
-            own = (
-                {"queue": queue.name, "idle_timeout": 0.01}
-                if "source" in plugin
-                else {"routing_key": queue.name}
-            )
+            own = {"queue": queue.name, "idle_timeout": 0.01} if "source" in plugin else {"routing_key": queue.name}
             return {"url": f"amqp://guest@{host}", **own}
         case "redis" | "redis-list" | "redis-stream":
             with Redis.from_url(server) as redis:

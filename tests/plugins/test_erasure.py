@@ -98,9 +98,7 @@ def _everything(folder: Path) -> bytes:
     return b"".join(path.read_bytes() if path.is_file() else bytes(path) for path in folder.rglob("*"))
 
 
-async def test_an_interrupted_erasure_is_finished_by_the_next(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_an_interrupted_erasure_is_finished_by_the_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stored = Stored(JsonlSink, tmp_path, path="out")
     await stored.fill()
     assert await stored.erase("who", "zoë", task="another") == 0

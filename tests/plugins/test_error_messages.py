@@ -30,9 +30,7 @@ from tests.scenarios.rights import mounted, needs_mounts
 
 __all__ = ["bucket", "postgres"]
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning"
-)
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 """The driver of MongoDB forgets a socket if its client is closed while it connects."""
 
 PLUGINS = plugins_of(ROOT)
@@ -237,9 +235,7 @@ ENCRYPTED: dict[str, dict[str, Any]] = {
     "api": {"url": "https://{host}/none"},
     "url": {"path": "https://{host}/none"},
 }
-HELLO = (
-    b"\x0a8.0.0\0" + bytes(4) + b"a" * 8 + b"\0\xff\xff\x21\2\0\xff\xff\x15" + bytes(10) + b"a" * 12 + b"\0"
-)
+HELLO = b"\x0a8.0.0\0" + bytes(4) + b"a" * 8 + b"\0\xff\xff\x21\2\0\xff\xff\x15" + bytes(10) + b"a" * 12 + b"\0"
 MYSQL = len(HELLO).to_bytes(4, "little") + HELLO
 BEGIN: dict[str, tuple[bytes | int, ...]] = {"mariadb": (MYSQL, 36), "postgresql": (8, b"S")}
 """What such a server says before the connection is encrypted, and how many bytes the client."""
@@ -270,9 +266,7 @@ def _expired(begin: Iterable[bytes | int], names: list[str | None] | None = None
                 with contextlib.suppress(OSError), client:
                     client.settimeout(2)
                     for part in begin:
-                        client.recv(part, socket.MSG_WAITALL) if isinstance(part, int) else client.sendall(
-                            part
-                        )
+                        client.recv(part, socket.MSG_WAITALL) if isinstance(part, int) else client.sendall(part)
                     context.wrap_socket(client, server_side=True).close()
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -471,9 +465,7 @@ async def test_full_disk_of_a_server(small_server: Base, tmp_path: Path) -> None
         ("file", "sink parquet", "pyarrow", "parquet"),
     ],
 )
-def test_missing_package(
-    system: str, plugin: str, package: str, extra: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_package(system: str, plugin: str, package: str, extra: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The user hears of it at submit."""
     monkeypatch.setattr("collect_node.plugin.options._is_installed", lambda module: module != package)
     role, _, name = plugin.partition(" ")

@@ -122,7 +122,5 @@ def test_installed_package_is_found_and_holds_the_contract(site: Path) -> None:
 
 
 def test_its_own_tests_pass(site: Path) -> None:
-    output = run(
-        site, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(PACKAGE / "tests"), "-c", os.devnull
-    )
+    output = run(site, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(PACKAGE / "tests"), "-c", os.devnull)
     assert "3 passed" in output

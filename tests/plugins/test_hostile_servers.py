@@ -27,9 +27,7 @@ async def test_a_bucket_cannot_redirect_to_another_server() -> None:
 
 
 @pytest.mark.parametrize("variable", ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"])
-async def test_a_task_does_not_get_the_store_of_the_backup(
-    variable: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_task_does_not_get_the_store_of_the_backup(variable: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving() as store, serving() as backup:
         store.handler = backup.handler = always(lambda: web.Response(status=403))
         monkeypatch.setenv(variable, backup.url(""))

@@ -67,10 +67,7 @@ def test_the_hosts_in_an_address(address: str, hosts: list[str]) -> None:
 )
 def test_the_hosts_of_a_plugin(plugin: type[Any], options: dict[str, Any], hosts: list[str]) -> None:
     assert (
-        sorted(
-            parse_hosts(url)[0] for url in list_recipients(plugin, decode_options(plugin.Options, options))
-        )
-        == hosts
+        sorted(parse_hosts(url)[0] for url in list_recipients(plugin, decode_options(plugin.Options, options))) == hosts
     )
 
 
@@ -188,19 +185,13 @@ def test_an_invalid_host_matches_no_binding_and_is_refused_by_each_plugin(host: 
             decode_options(kind, options)
 
 
-@pytest.mark.parametrize(
-    "options", [{"path": "s3://../a"}, {"path": "s3://b/a", "s3": {"region": "x.evil.test/"}}]
-)
+@pytest.mark.parametrize("options", [{"path": "s3://../a"}, {"path": "s3://b/a", "s3": {"region": "x.evil.test/"}}])
 def test_bucket_and_region_cannot_change_the_url_of_the_store(options: dict[str, Any]) -> None:
     with pytest.raises(OptionErrors, match=r"names no bucket|name of a region"):
         decode_options(JsonlSource.Options, options)
 
 
-@given(
-    st.lists(
-        st.sampled_from([*"ab1.:@,/\\#?%[]\0\t ßü\u3002\uff0f", "%2e", "%40", "::1", ".test"]), max_size=7
-    )
-)
+@given(st.lists(st.sampled_from([*"ab1.:@,/\\#?%[]\0\t ßü\u3002\uff0f", "%2e", "%40", "::1", ".test"]), max_size=7))
 def test_each_driver_reads_an_accepted_url_as_the_check_does(parts: list[str]) -> None:
     def looked_up(host: Any) -> str:
         return str(host.encode("idna").decode().removesuffix("."))
@@ -234,9 +225,7 @@ def test_a_header_cannot_address_a_bound_secret_to_another_site(name: str) -> No
     assert refuse(JsonlSource, path=url, headers=foreign)
 
 
-@pytest.mark.parametrize(
-    "headers", [{"Transfer-Encoding": "chunked"}, {"content-length": "5"}, {"Host ": "a"}]
-)
+@pytest.mark.parametrize("headers", [{"Transfer-Encoding": "chunked"}, {"content-length": "5"}, {"Host ": "a"}])
 def test_a_header_cannot_smuggle_a_request(headers: dict[str, str]) -> None:
     url = "https://a.example.org/"
     for kind, options in (

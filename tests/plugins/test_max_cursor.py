@@ -50,9 +50,7 @@ def test_where_the_cursor_was_text_it_stays_text() -> None:
 
 def test_text_bounds_take_all_texts() -> None:
     keep = build_cursor_filter(IDS[-1])
-    assert [
-        value for value in (*LOOKS_ELSE, IDS[0], "6a", 10**30, None, "", {"text": "7"}) if keep(value)
-    ] == [
+    assert [value for value in (*LOOKS_ELSE, IDS[0], "6a", 10**30, None, "", {"text": "7"}) if keep(value)] == [
         "700000000000000000000e12",
         "6a",
     ]
@@ -70,17 +68,14 @@ def test_who_goes_on_is_not_misled_by_a_few_values_of_another_kind() -> None:
         "text": "6" * 24
     }
     assert (
-        resume_maximum("1002").include_values(f"NA{n}" for n in range(MIN_TEXT_VALUES)).to_cursor(text=False)
-        == "1002"
+        resume_maximum("1002").include_values(f"NA{n}" for n in range(MIN_TEXT_VALUES)).to_cursor(text=False) == "1002"
     )
     assert resume_maximum(None) == MaxValue()
 
 
 def test_of_two_kinds_the_later_is_known() -> None:
     assert merge_reported("1002", "Z9") == "Z9"
-    assert (merge_reported("NA", 5), merge_reported(5, "NA")) == (5, 5), (
-        "a mark of a missing value is no kind"
-    )
+    assert (merge_reported("NA", 5), merge_reported(5, "NA")) == (5, 5), "a mark of a missing value is no kind"
     assert (
         merge_reported(7, 5),
         merge_reported("b", "a"),
@@ -109,9 +104,7 @@ def test_a_mark_that_was_all_there_was_stops_nothing() -> None:
     come = ["NA", "2024-01-01", "5", 7, "null"]
     assert [value for value in come if build_cursor_filter(cursor)(value)] == ["2024-01-01", "5", 7, "null"]
     assert [value for value in come if build_cursor_filter(cursor, inclusive=True)(value)] == come
-    assert (
-        MaxValue().include_values(["NA", "2024-01-01"]).to_cursor(text=is_text_cursor(cursor)) == "2024-01-01"
-    )
+    assert MaxValue().include_values(["NA", "2024-01-01"]).to_cursor(text=is_text_cursor(cursor)) == "2024-01-01"
     assert is_text_cursor("a1")
     assert is_text_cursor({"text": "12"})
     assert not is_text_cursor("12")

@@ -42,9 +42,7 @@ from plugins.option_decoding import OptionErrors, decode_options
 from tests.plugins.sample_data import full
 from tests.servers import run_mongodb
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning"
-)
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 """The driver forgets a socket if its client is closed while it connects."""
 
 ID = ObjectId("65b8f0c2a1b2c3d4e5f60718")
@@ -414,9 +412,7 @@ async def test_a_dropped_collection_has_no_more_changes(mongodb: str) -> None:
         *_, last = await changes(f"{mongodb}/dropped")
         client.dropped.rows.drop()
         client.dropped.rows.insert_one({"_id": 1})
-        with pytest.raises(
-            Permanent, match="the changes of the collection have ended with the operation 'drop'"
-        ):
+        with pytest.raises(Permanent, match="the changes of the collection have ended with the operation 'drop'"):
             await changes(f"{mongodb}/dropped", Since("", last.end))
 
 

@@ -87,9 +87,7 @@ async def test_a_deleted_queue_ends_the_run_with_an_error(rabbitmq: str) -> None
     queue = Queue(rabbitmq)
     await queue.put([{"id": 1}])
     source = RabbitSource()
-    await source.initialize(
-        make_context(RabbitSource.Options(url=rabbitmq, queue=queue.name, idle_timeout="never"))
-    )
+    await source.initialize(make_context(RabbitSource.Options(url=rabbitmq, queue=queue.name, idle_timeout="never")))
     batches = source.collect(CONTEXT)
     await anext(batches)
     waiting = asyncio.ensure_future(anext(batches))

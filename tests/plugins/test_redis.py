@@ -41,9 +41,7 @@ def client(redis: str) -> Iterator[Any]:
         yield made
 
 
-async def collected(
-    kind: type[RedisBaseSource], url: str, since: Since | None = None, **options: Any
-) -> list[Batch]:
+async def collected(kind: type[RedisBaseSource], url: str, since: Since | None = None, **options: Any) -> list[Batch]:
     source: Any = kind()
     idle = {} if kind is RedisSource else {"idle_timeout": 0.1}
     given = source.Options(**{"url": f"{url}/5", **idle, **options})
@@ -121,9 +119,7 @@ async def test_entries_that_were_removed_unread_are_counted(redis: str, client: 
     ids = [client.xadd("orders", {"id": number}) for number in range(10)]
     client.xtrim("orders", maxlen=4, approximate=False)
     first, batch = await collected(RedisStream, redis, Since("", [ids[2], 3]), key="orders")
-    assert [(drop.count, drop.reason) for drop in first.dropped] == [
-        (3, "removed from the stream before it was read")
-    ]
+    assert [(drop.count, drop.reason) for drop in first.dropped] == [(3, "removed from the stream before it was read")]
     assert [record["_id"] for record in batch.records] == ids[6:]
     (only,) = await collected(RedisStream, redis, key="orders", initial_snapshot=False)
     assert (only.records, only.end) == ([], [ids[-1], 10])
@@ -150,9 +146,7 @@ async def test_what_a_dead_reader_took_comes_again(redis: str, client: Any) -> N
         ({"stream": "orders"}, {"a": None}, "the record has no fields with values"),
     ],
 )
-async def test_a_record_that_redis_cannot_hold(
-    options: dict[str, Any], record: dict[str, Any], reason: str
-) -> None:
+async def test_a_record_that_redis_cannot_hold(options: dict[str, Any], record: dict[str, Any], reason: str) -> None:
     sink = RedisSink()
     await sink.initialize(make_context(RedisSink.Options(url="redis://127.0.0.1:9", **options)))
     with pytest.raises(RecordError, match=reason):

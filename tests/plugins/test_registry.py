@@ -49,9 +49,7 @@ def test_installed_plugins_work() -> None:
     assert "collector:csv" in registry.versions()
 
 
-def test_a_broken_plugin_is_reported_and_the_others_go_on(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_broken_plugin_is_reported_and_the_others_go_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "broken_at_import.py").write_text("raise SystemExit('no licence')")
     monkeypatch.syspath_prepend(tmp_path)
     registry = Registry.installed(

@@ -64,9 +64,7 @@ async def publish(base: Path, kind: Make, *shards: str) -> None:
 
 
 @pytest.mark.parametrize(("kind", "mode"), [(jsonl, "append"), (sqlite, "append"), (sqlite, "upsert")])
-async def test_what_vanished_is_not_published_as_if_it_were_whole(
-    tmp_path: Path, kind: Make, mode: str
-) -> None:
+async def test_what_vanished_is_not_published_as_if_it_were_whole(tmp_path: Path, kind: Make, mode: str) -> None:
     await committed(tmp_path, kind, "a", ROWS[:10], mode)
     shutil.rmtree(tmp_path / "out")
     await committed(tmp_path, kind, "b", ROWS[10:], mode)
@@ -168,9 +166,7 @@ async def test_a_publish_that_a_full_disk_stops_has_published_nothing(tmp_path: 
     assert jsonl_stored(base / "out") == ROWS
 
 
-def test_a_full_disk_keeps_nothing_of_what_it_did_not_take(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_full_disk_keeps_nothing_of_what_it_did_not_take(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(_: int) -> None:
         raise OSError(errno.ENOSPC, "no room")
 

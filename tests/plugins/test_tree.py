@@ -55,11 +55,7 @@ def test_each_file_is_found_once(root: Path, pattern: str, found: list[str]) -> 
 
 def test_letters_with_accents_are_one_letter_or_two(root: Path) -> None:
     (root / "Zu\u0308rich.csv").write_text("from a Mac")
-    assert (
-        Tree(root).find_files("Z\u00fcrich.csv")
-        == Tree(root).find_files("Z\u00fc*.csv")
-        == ["Zu\u0308rich.csv"]
-    )
+    assert Tree(root).find_files("Z\u00fcrich.csv") == Tree(root).find_files("Z\u00fc*.csv") == ["Zu\u0308rich.csv"]
 
 
 def test_looking_for_files_ends(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

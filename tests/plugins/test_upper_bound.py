@@ -20,9 +20,7 @@ from plugins.mongodb.source import MongoSource
 from tests.plugins.copies import Copy
 from tests.plugins.http_server import serving
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning"
-)
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 """MongoDB's driver forgets a socket if its client is closed while it connects."""
 
 START = datetime(2024, 1, 1, tzinfo=UTC)
@@ -58,9 +56,7 @@ async def test_mongodb_catches_up_with_a_writer(
             change = {"at": CURSORS[cursor](tick), "tick": tick}
             older = [*collection.find({"tick": {"$lt": tick}})]
             if older and chance.random() < 0.4:
-                collection.update_one(
-                    {"_id": chance.choice(older)["_id"]}, {"$set": change, "$inc": {"v": 1}}
-                )
+                collection.update_one({"_id": chance.choice(older)["_id"]}, {"$set": change, "$inc": {"v": 1}})
                 return
             if cursor == "date" and chance.random() < 0.1:
                 change = {"at": datetime(9999, 12, 31, tzinfo=UTC)}
@@ -86,9 +82,7 @@ async def test_mongodb_catches_up_with_a_writer(
 
 
 @pytest.mark.parametrize("keyed", [True, False], ids=["keyed", "unkeyed"])
-async def test_a_change_on_a_later_page_does_not_hide_one_on_an_earlier_page(
-    tmp_path: Path, keyed: bool
-) -> None:
+async def test_a_change_on_a_later_page_does_not_hide_one_on_an_earlier_page(tmp_path: Path, keyed: bool) -> None:
     now = START
     rows: list[dict[str, Any]] = [{"n": n, "v": 0, "at": "2023-01-01T00:00:00Z"} for n in range(6)]
 

@@ -96,8 +96,7 @@ async def backlog(node: Node, rng: random.Random) -> None:
     for _ in range(BACKLOG // LINES):
         specs = [unnamed(rng.randbytes(8).hex(), placement=placement) for _ in range(LINES)]
         lines = [
-            json.dumps(spec | {"source": spec["source"] | {"null": [rng.randbytes(TEXT).hex()]}})
-            for spec in specs
+            json.dumps(spec | {"source": spec["source"] | {"null": [rng.randbytes(TEXT).hex()]}}) for spec in specs
         ]
         async with node.client() as client:
             answer = await client.submit_batch("\n".join(lines).encode())

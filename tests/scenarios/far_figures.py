@@ -116,9 +116,7 @@ async def measure(args: argparse.Namespace, folder: Path) -> list[tuple[str, str
             heals.append(await figures.heal(number))
             print(f"heal {number + 1}: {heals[-1]}", file=sys.stderr, flush=True)
         rows.append(("heal to all see all", shown([seen for seen, _ in heals]), "", ""))
-        rows.append(
-            ("heal to what either side was given is known", shown([merged for _, merged in heals]), "", "")
-        )
+        rows.append(("heal to what either side was given is known", shown([merged for _, merged in heals]), "", ""))
         return rows
 
 

@@ -209,9 +209,7 @@ async def _cut(
     harm.mesh.net.heal()
     harm.say("healed")
     await asyncio.sleep(max(harm.seconds / 6, 5.0))
-    harm.say(
-        f"nodes declared dead by one on their own side: {_false_deaths(harm, one) + _false_deaths(harm, other)}"
-    )
+    harm.say(f"nodes declared dead by one on their own side: {_false_deaths(harm, one) + _false_deaths(harm, other)}")
 
 
 def _false_deaths(harm: Harm, side: Sequence[str]) -> int:

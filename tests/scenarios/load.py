@@ -54,9 +54,7 @@ class Load:
     task that was acknowledged can be read through any node at once.
     """
 
-    def __init__(
-        self, mesh: Mesh, rng: random.Random, *, seconds: float, every: int = 1, strict: bool = False
-    ) -> None:
+    def __init__(self, mesh: Mesh, rng: random.Random, *, seconds: float, every: int = 1, strict: bool = False) -> None:
         self.mesh, self.rng, self.strict = mesh, rng, strict
         self.acknowledged: set[str] = set()
         self.wished: dict[str, tuple[str, int] | None] = {}
@@ -173,9 +171,7 @@ class Load:
             await asyncio.to_thread(flights.check_published, self.mesh.root / sink, self._rows)
         check_nodes(self.mesh.nodes)
         told = f"{len(self.wished)} of them controlled, {len(self.unsure)} perhaps"
-        print(
-            f"{len(self.acknowledged)} tasks acknowledged, {told}; {self.unanswered} rounds without an answer"
-        )
+        print(f"{len(self.acknowledged)} tasks acknowledged, {told}; {self.unanswered} rounds without an answer")
         assert self.acknowledged, "the load did nothing"
 
     async def _all_over(self, node: Node) -> bool:
@@ -186,9 +182,7 @@ class Load:
         states = {t.id: t.state for t in tasks if t.id not in later and t.id not in self.collections}
         lost = self.acknowledged - states.keys()
         left = {task: state for task, state in states.items() if state not in TERMINAL}
-        failed = {
-            task: state for task, state in states.items() if state in ("failed", "partial", "cancelled")
-        }
+        failed = {task: state for task, state in states.items() if state in ("failed", "partial", "cancelled")}
         assert not failed, f"on node {node.name}: {failed}"
         unheard = {
             task: (wish, later.get(task))
@@ -196,9 +190,7 @@ class Load:
             if task not in self.unsure and later.get(task) != wish
         }
         if lost or left or unheard:
-            raise Unreachable(
-                [node.url], f"lost: {some(lost)}, not over: {some(left)}, unheard: {some(unheard)}"
-            )
+            raise Unreachable([node.url], f"lost: {some(lost)}, not over: {some(left)}, unheard: {some(unheard)}")
         return True
 
 

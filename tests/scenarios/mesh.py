@@ -45,9 +45,7 @@ def member_token(data_dir: Path, join_address: str) -> str:
     return JoinToken((join_address,), key).text()
 
 
-async def until(
-    ask: Callable[[], Awaitable[T | None]], what: str, within: float = 60.0, every: float = 0.05
-) -> T:
+async def until(ask: Callable[[], Awaitable[T | None]], what: str, within: float = 60.0, every: float = 0.05) -> T:
     """The first true answer. A node that does not answer (yet) is asked again."""
     end = time.monotonic() + within
     said: object = None
@@ -299,9 +297,7 @@ async def look(node: Node, ref: str) -> Task:
 async def set_rate(node: Node, ref: str, rate: float) -> None:
     """A run that must outlast a step is slow during that step, and fast afterwards."""
     async with node.client() as client:
-        await until(
-            lambda: client.update_task(ref, {"limits": {"rate": rate}}), f"task {ref} has the rate {rate}"
-        )
+        await until(lambda: client.update_task(ref, {"limits": {"rate": rate}}), f"task {ref} has the rate {rate}")
 
 
 async def shards(node: Node, ref: str) -> list[Shard]:

@@ -187,9 +187,7 @@ class Net:
 class NetMesh(Mesh):
     """A mesh with a namespace for each node. Each node is given the key of the mesh and all others as seeds."""
 
-    def __init__(
-        self, folder: Path, names: Sequence[str], far: Far | None = None, profile: str = "local"
-    ) -> None:
+    def __init__(self, folder: Path, names: Sequence[str], far: Far | None = None, profile: str = "local") -> None:
         self.net = Net(names, far)
         bearer = folder / "bearer"
         bearer.write_text(BEARER)

@@ -24,9 +24,7 @@ def _works(command: tuple[str, ...]) -> bool:
         return False
 
 
-needs_mounts = pytest.mark.skipif(
-    not _works(MOUNTS), reason="needs root that may mount (with unshare and mount)"
-)
+needs_mounts = pytest.mark.skipif(not _works(MOUNTS), reason="needs root that may mount (with unshare and mount)")
 needs_networks = pytest.mark.skipif(
     not _works(NETWORKS),
     reason="needs root that may make network namespaces (with ip, iptables, nsenter and unshare)",

@@ -37,9 +37,7 @@ async def test_a_successor_sends_one_marked_repeat(tmp_path: Path) -> None:
             await firing(client, "is dead")
             await inbox.gets("tasks failed", count=2)
             for text in ("a later round", "another round"):
-                await client.request(
-                    "POST", "/v1/alerts", dict, body=encode({"text": text, "tenant": "default"})
-                )
+                await client.request("POST", "/v1/alerts", dict, body=encode({"text": text, "tenant": "default"}))
                 await inbox.gets(text)
     notes = [body["commonAnnotations"] for body in inbox.bodies("tasks failed")]
     assert [(note["count"], note.get("repeat")) for note in notes] == [

@@ -77,9 +77,7 @@ async def test_a_crawl_that_is_locked_out_keeps_the_result_until_the_user_accept
 
     async def page(request: web.Request) -> web.Response:
         text = "".join(f'<a href="/{number}">' for number in range(4))
-        return web.Response(
-            status=403 if request.path in refused else 200, text=text, content_type="text/html"
-        )
+        return web.Response(status=403 if request.path in refused else 200, text=text, content_type="text/html")
 
     async def crawl_again() -> tuple[str, int]:
         async with node.client() as client:

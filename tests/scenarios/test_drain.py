@@ -21,9 +21,7 @@ COLLECT = Path(sys.executable).with_name("collect")
 async def collect(node: Node, *words: str) -> "subprocess.CompletedProcess[str]":
     """The command line, as a user has it."""
     command = [str(COLLECT), *words, "--url", node.url]
-    return await asyncio.to_thread(
-        subprocess.run, command, capture_output=True, text=True, timeout=120, check=False
-    )
+    return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=120, check=False)
 
 
 async def seen(by: Node, node: Node) -> Seen | None:

@@ -19,9 +19,7 @@ TTL = LeaseConfig.local().ttl
 
 
 def files(folder: Path) -> dict[str, int]:
-    return {
-        str(path.relative_to(folder)): path.stat().st_size for path in folder.rglob("*") if path.is_file()
-    }
+    return {str(path.relative_to(folder)): path.stat().st_size for path in folder.rglob("*") if path.is_file()}
 
 
 async def reason(node: Node, task: str, words: str) -> None:

@@ -39,9 +39,7 @@ async def _run(mesh: Mesh, by: int = 0) -> tuple[str, set[str]]:
 
 
 @pytest.mark.parametrize("declared_shared", [False, True])
-async def test_a_folder_of_its_own_keeps_a_run_on_one_machine(
-    tmp_path: Path, *, declared_shared: bool
-) -> None:
+async def test_a_folder_of_its_own_keeps_a_run_on_one_machine(tmp_path: Path, *, declared_shared: bool) -> None:
     """Also where it is declared shared by mistake: a share that is not mounted must not swallow rows."""
     root = tmp_path / "root"
     place = _place(OWN_DISK, root, flights.SOURCE)
@@ -58,9 +56,7 @@ async def test_a_folder_of_its_own_keeps_a_run_on_one_machine(
 async def test_a_shared_folder_is_worked_in_by_several(tmp_path: Path) -> None:
     real = tmp_path / "real"
     flights.lay(real)
-    async with Mesh(
-        tmp_path, root=tmp_path / "root", place=_place(SHARED_DISK, tmp_path / "root", real)
-    ) as mesh:
+    async with Mesh(tmp_path, root=tmp_path / "root", place=_place(SHARED_DISK, tmp_path / "root", real)) as mesh:
         task, nodes = await _run(mesh)
         assert len(nodes) > 1
         assert not any((tmp_path / "root").iterdir())

@@ -52,9 +52,7 @@ class RegionMesh(NetMesh):
             config.write('[state]\nregion_takeover = "5s"\n[network]\nallow = ["10.0.0.0/8"]\n')
         for node in self.nodes:
             place = node.place
-            node.settle(
-                Place(place.wrap, place.host, place.bearer, (*place.flags, "--region", regions[node.name]))
-            )
+            node.settle(Place(place.wrap, place.host, place.bearer, (*place.flags, "--region", regions[node.name])))
 
     def of(self, *regions: str) -> list[Node]:
         return [node for node in self.nodes if self.regions[node.name] in regions]
@@ -81,9 +79,7 @@ class RegionMesh(NetMesh):
         folder = self.root / "out" / name
         manifest = json.loads((folder / MANIFEST).read_text())
         assert manifest["complete"]
-        lines = [
-            line for part in manifest["parts"] for line in (folder / part["file"]).read_text().splitlines()
-        ]
+        lines = [line for part in manifest["parts"] for line in (folder / part["file"]).read_text().splitlines()]
         return sorted(int(json.loads(line)["n"]) for line in lines)
 
 

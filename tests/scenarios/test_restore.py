@@ -53,15 +53,11 @@ async def _priorities(client: Client) -> dict[str | None, int]:
     return {task.name: task.priority async for task in client.iter_tasks(name="t*")}
 
 
-async def test_a_killed_mesh_is_restored_to_an_instant(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_a_killed_mesh_is_restored_to_an_instant(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     mesh, keys, backup = Mesh(tmp_path), new_keys(), tmp_path / "backup"
     backup.mkdir()
     (tmp_path / "key").write_text(keys.identity)
-    mesh.config.write_text(
-        f'{mesh.config.read_text()}[backup]\nurl = "backup"\nrecipients = ["{keys.recipient}"]\n'
-    )
+    mesh.config.write_text(f'{mesh.config.read_text()}[backup]\nurl = "backup"\nrecipients = ["{keys.recipient}"]\n')
     (mesh.root / "rows.jsonl").write_text("".join(f'{{"n": {n}}}\n' for n in range(ROWS)))
     truth = {f"t{n}": n for n in range(10)}
     sent: list[tuple[int, Any]] = []
@@ -69,9 +65,7 @@ async def test_a_killed_mesh_is_restored_to_an_instant(
         load = asyncio.create_task(_load(client, sent))
         await client.submit_task(COPY)
         for name, priority in truth.items():
-            await client.update_task(
-                (await client.submit_task({**YEARLY, "name": name})).id, {"priority": priority}
-            )
+            await client.update_task((await client.submit_task({**YEARLY, "name": name})).id, {"priority": priority})
         await written(mesh.nodes[0], "copy", 1)
 
         async def stewards_know() -> bool:

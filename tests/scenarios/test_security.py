@@ -126,9 +126,7 @@ async def test_a_revoked_node_is_out_within_a_second_and_stays_out(tmp_path: Pat
             await asyncio.sleep(0.1)
 
         async def told() -> bool:
-            return (
-                "To readmit it, run `collect token readmit-node NAME` on one of them" in thief.log.read_text()
-            )
+            return "To readmit it, run `collect token readmit-node NAME` on one of them" in thief.log.read_text()
 
         await until(told, "the revoked node says what it can be, and the remedy", 20)
         assert "was revoked" in thief.log.read_text() or "refused the key" in thief.log.read_text()

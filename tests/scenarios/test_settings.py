@@ -58,11 +58,7 @@ async def is_healed(client: Client) -> None:
         revoked = (await client.list_access_tokens())[0].state == "revoked"
         return found if revoked and sum(node.in_step for node in found.nodes) == 3 else None
 
-    values = {
-        each.key: each.value
-        for each in (await until(in_step, "all agree", 120, 0.5)).settings
-        if each.revision
-    }
+    values = {each.key: each.value for each in (await until(in_step, "all agree", 120, 0.5)).settings if each.revision}
     assert values == {"limits.concurrency": 2, "tenants.left": {"weight": 3}, "tenants.right": {"tasks": 5}}
     history = await client.request("GET", "/v1/config/history", list[SettingRevision])
     lost = [(each.after, each.lost_to) for revision in history for each in revision.changes if each.lost_to]

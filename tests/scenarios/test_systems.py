@@ -96,9 +96,7 @@ class _Shop:
         self._token = 0
 
     async def answer(self, request: web.Request) -> web.Response:
-        while request.query.get("page") == str(ITEMS // PAGE) and all(
-            node.running for node in self._mesh.nodes
-        ):
+        while request.query.get("page") == str(ITEMS // PAGE) and all(node.running for node in self._mesh.nodes):
             await asyncio.sleep(0.05)
         number = next(self._requests)
         if request.path == "/token":

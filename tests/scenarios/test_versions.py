@@ -87,9 +87,7 @@ async def test_a_directory_of_a_later_format_is_refused(tmp_path: Path) -> None:
         (node.data / "format").write_text("format = 3\nversion = 7.0.0\n")
         code, said = await node.refused()
         assert code == 2
-        assert (
-            "was last used by collect-node 7.0.0 and has format 3; this version reads formats up to 2" in said
-        )
+        assert "was last used by collect-node 7.0.0 and has format 3; this version reads formats up to 2" in said
         (node.data / "format").write_text(written_format)
         await node.start()
 

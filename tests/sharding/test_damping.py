@@ -24,9 +24,7 @@ def died(times: int, *, now: float = 0.0) -> Damping:
     return damping
 
 
-@pytest.mark.parametrize(
-    ("deaths", "seconds"), [(0, 10), (1, 10), (2, 40), (3, FLAPPING), (4, WINDOW), (99, WINDOW)]
-)
+@pytest.mark.parametrize(("deaths", "seconds"), [(0, 10), (1, 10), (2, 40), (3, FLAPPING), (4, WINDOW), (99, WINDOW)])
 def test_each_death_makes_it_wait_longer(deaths: int, seconds: float) -> None:
     assert died(deaths).stable_after(A, 10.0, 1.0) == seconds
 
@@ -128,9 +126,7 @@ def test_five_seconds_on_five_off_for_ten_minutes_moves_a_slot_once() -> None:
     world = Flapping(OwnershipConfig(), on=5.0, off=5.0)
     assert "c" in world.stewards().values()
     most = world.play(600)
-    print(
-        f"{len(world.moves)} moves of {len(world.slots)} slots in 600 s, at most {most} of one slot in 300 s"
-    )
+    print(f"{len(world.moves)} moves of {len(world.slots)} slots in 600 s, at most {most} of one slot in 300 s")
     assert most == 1
 
 

@@ -85,9 +85,7 @@ def test_the_node_with_the_copy_stewards_the_slots_of_a_dead_region() -> None:
 
 
 def test_a_task_stays_in_its_region_unless_it_names_another_place() -> None:
-    facts = NodeFacts(
-        name="u1", roots={}, plugins={}, secrets=[], labels={}, http="", version="1", region="us"
-    )
+    facts = NodeFacts(name="u1", roots={}, plugins={}, secrets=[], labels={}, http="", version="1", region="us")
     needs = Needs()
     assert refusals(NodeId("u1"), facts, needs, "us") == []
     assert refusals(NodeId("u1"), facts, needs, "eu") == ["is in region us; the task stays in region eu"]

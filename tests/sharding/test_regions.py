@@ -13,9 +13,7 @@ from sharding.slots import LOCAL, MAX_NAME, SLOTS, code_of, number_of, region_of
 
 FEW = 64
 REGIONS = st.from_regex(rf"[a-z0-9]{{1,{MAX_NAME}}}", fullmatch=True)
-MESHES = st.lists(
-    st.tuples(st.sampled_from(["eu", "us", LOCAL]), st.sampled_from(["", "z1", "z2"])), max_size=9
-)
+MESHES = st.lists(st.tuples(st.sampled_from(["eu", "us", LOCAL]), st.sampled_from(["", "z1", "z2"])), max_size=9)
 
 
 def candidates(shape: list[tuple[str, str]]) -> list[Candidate]:

@@ -54,9 +54,7 @@ def replicas_agree(world: "World") -> None:
         heads = [dict(ledger.heads) for ledger in ledgers if ledger.heads]
         if not heads:
             continue
-        assert len(heads) == len(owners), (
-            f"I10: slot {slot} is held by {len(heads)} of {len(owners)} replicas"
-        )
+        assert len(heads) == len(owners), f"I10: slot {slot} is held by {len(heads)} of {len(owners)} replicas"
         assert all(h == heads[0] for h in heads), f"I10: slot {slot}: {heads}"
         contents = {ledger.content_hash() for ledger in ledgers}
         assert len(contents) == 1, f"I10: slot {slot} has {len(contents)} contents"
@@ -110,9 +108,7 @@ def nothing_emitted(world: "World", tasks: list["Submitted"], since: float) -> N
     """I9: nothing of these tasks has reached the sink since."""
     for task in tasks:
         at = world.sink.emitted.get(task.id, 0.0)
-        assert at <= since, (
-            f"I9: {task.id} was paused or cancelled and still emitted at {at:.2f} > {since:.2f}"
-        )
+        assert at <= since, f"I9: {task.id} was paused or cancelled and still emitted at {at:.2f} > {since:.2f}"
 
 
 def _entry(world: "World", task: "Submitted") -> Batch | None:
@@ -149,9 +145,7 @@ def tasks_end(world: "World") -> None:
         assert entry is not None, f"I2: {task.id} has vanished"
         for run in _runs(world, task):
             state = state_of(entry, task.index, run)
-            assert state in _allowed(world, task, run), (
-                f"I2: {task.id} {run} is {state} ({task.raw.decode()})"
-            )
+            assert state in _allowed(world, task, run), f"I2: {task.id} {run} is {state} ({task.raw.decode()})"
 
 
 def _runs(world: "World", task: "Submitted") -> list[str]:
@@ -189,9 +183,7 @@ def _duplicates_bounded(world: "World", task: "Submitted") -> None:
         often = max(Counter(world.sink.records[place]).values(), default=0)
         begun = _begun(world, place)
         world.hits["record repeated by a sink without compare-and-set"] += often > 1
-        assert often <= begun, (
-            f"I6: a record of {place} came {often} times, its shard was begun {begun} times"
-        )
+        assert often <= begun, f"I6: a record of {place} came {often} times, its shard was begun {begun} times"
 
 
 def _begun(world: "World", place: Place) -> int:
@@ -279,7 +271,5 @@ def log_is_the_state(world: "World", node: SimNode) -> None:
         if ledger.heads:
             found = ledgers.get(slot)
             assert found is not None, f"I11: slot {slot} is not in the log of {node.name}"
-            assert found.heads == ledger.heads, (
-                f"I11: slot {slot} at {node.name}: {found.heads}, {ledger.heads}"
-            )
+            assert found.heads == ledger.heads, f"I11: slot {slot} at {node.name}: {found.heads}, {ledger.heads}"
             assert found.content_hash() == ledger.content_hash(), f"I11: slot {slot} differs at {node.name}"

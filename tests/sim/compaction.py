@@ -61,11 +61,7 @@ class SimArchive:
         return commit
 
     def expired(self, before_ms: int) -> list[tuple[int, Row]]:
-        return [
-            (slot, row)
-            for (slot, _), row in self._rows.items()
-            if not row.lasting and row.ended_ms < before_ms
-        ]
+        return [(slot, row) for (slot, _), row in self._rows.items() if not row.lasting and row.ended_ms < before_ms]
 
     def discount(self, slot: int, row: Row, sign: int) -> None:
         """Nobody counts here."""

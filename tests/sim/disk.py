@@ -114,9 +114,7 @@ class SimDisk:
         assert scan.complete() or (scan.torn() and log.Log._nothing_intact_after(scan)), (
             "I11: a torn write looks like damage"
         )
-        assert len(payloads) == len(self.content.records), (
-            "I11: a start reads what was synced, no more and no less"
-        )
+        assert len(payloads) == len(self.content.records), "I11: a start reads what was synced, no more and no less"
         self.content.tail = b""
         names = (name for name, _ in self.content.records)
         self.by_name = dict.fromkeys(self.content.folded, b"") | dict(zip(names, payloads, strict=True))

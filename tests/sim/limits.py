@@ -68,9 +68,7 @@ class Bench:
         core, slots = self.core, self.core.config.slots
         origin = Origin(node=core.me, writer=core.writer, slots=slots)
         for one in group(specs, tenant="default", key=key, region=LOCAL, slots=slots, name=name):
-            core.write(
-                one.slot, submit_facts(one, origin, tenant="default", key=key, now_ms=WALL), *self.time
-            )
+            core.write(one.slot, submit_facts(one, origin, tenant="default", key=key, now_ms=WALL), *self.time)
 
     def schedule(self, numbers: Iterable[int]) -> None:
         for number in numbers:
@@ -132,9 +130,7 @@ def of_nodes(nodes: int) -> Column:
     bench = Bench(nodes)
     column["memory of the placement, MB"] = (_memory() - before) / 1e6
     stewards = bench.core.stewards()
-    column["slots of the busiest steward, times the mean"] = (
-        max(map(stewards.count, bench.members)) * nodes / SLOTS
-    )
+    column["slots of the busiest steward, times the mean"] = max(map(stewards.count, bench.members)) * nodes / SLOTS
     bench.settle()
     bench.sent = 0
     with _timed(column, "idle core, ms a second", IDLE):

@@ -159,9 +159,7 @@ class ModelRunner:
             plan = tuple(self._plan(job))
             if self._compares(job):
                 plan = self.sink.agree((job.key.task, job.sink_run), plan)
-            self._end(
-                job, "planned", plans=plan, notes={job.key.run: True} if b"schedule" in job.spec else {}
-            )
+            self._end(job, "planned", plans=plan, notes={job.key.run: True} if b"schedule" in job.spec else {})
         elif job.key.kind == "publish":
             self.sink.publish((job.key.task, job.sink_run), job.shards)
             self._end(job, "done")

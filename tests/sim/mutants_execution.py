@@ -72,9 +72,7 @@ def handover_keeps_the_epoch() -> list[Change]:
             if slot not in self.table.mine and self.table.me in self.table.ownership.placement.owners(slot):
                 claim = self.table.replicator.ledger(slot).claim()
                 self.table.mine[slot] = (claim[0], self.table.me, self.table.boot)
-                self.table.write(
-                    slot, None, facts.key_of("e", self.table.writer), facts.StewardClaim(claim[0])
-                )
+                self.table.write(slot, None, facts.key_of("e", self.table.writer), facts.StewardClaim(claim[0]))
                 self._adopt_slot(slot)
 
     return [(Steward, "handover", handover)]
@@ -332,9 +330,7 @@ def cursor_at_the_end_of_the_plan() -> list[Change]:
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def fact(self: LiveRun, state: str, **fields: Any) -> Any:
             if fields.get("cursor") is not None:
-                fields["cursor"] = max(
-                    (shard.plan.end for shard in self.shards.values()), default=fields["cursor"]
-                )
+                fields["cursor"] = max((shard.plan.end for shard in self.shards.values()), default=fields["cursor"])
             return real(self, state, **fields)
 
         return fact

@@ -38,9 +38,7 @@ class Link:
 class Network:
     """kinds: how many messages were sent, delivered, lost, cut (by a partition) or came to nobody."""
 
-    def __init__(
-        self, clock: Clock, rng: random.Random, link: Link | None = None, *, logged: bool = False
-    ) -> None:
+    def __init__(self, clock: Clock, rng: random.Random, link: Link | None = None, *, logged: bool = False) -> None:
         self.logged = logged
         self._clock = clock
         self._rng = rng

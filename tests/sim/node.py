@@ -231,9 +231,7 @@ class SimNode:
     def _deliver(self, source: str, payload: bytes) -> None:
         if self.frozen:
             life = self.life
-            self.held.append(
-                lambda: self._deliver(source, payload) if self.up and self.life == life else None
-            )
+            self.held.append(lambda: self._deliver(source, payload) if self.up and self.life == life else None)
         elif payload[:1] == b"g":
             self._gossip(Received(NodeId(source), payload[1:]))
         else:

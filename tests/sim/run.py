@@ -79,9 +79,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     never = coverage.missing(hits) if len(seeds) >= coverage.ENOUGH else []
     if never:
         print(f"never met: {', '.join(never)}")
-    print(
-        f"{len(seeds) - failed} of {len(seeds)} seeds hold all invariants; {simulated / 3600:.1f} simulated hours"
-    )
+    print(f"{len(seeds) - failed} of {len(seeds)} seeds hold all invariants; {simulated / 3600:.1f} simulated hours")
     return 1 if failed or never else 0
 
 

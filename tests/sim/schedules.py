@@ -55,12 +55,8 @@ class Schedules:
     def _agreed(self, world: "World") -> None:
         first, *others = (reader for _, reader in self._readers())
         assert all(_left(other) == _left(first) for other in others), "I10: the pruned histories differ"
-        rows = {
-            row for run in world.sink.published if run[0] == str(first.id) for row in world.sink.rows(*run)
-        }
-        assert rows.issuperset(range(_left(first)[1] + 1)), (
-            "I5: the cursor of the scheduled task has skipped records"
-        )
+        rows = {row for run in world.sink.published if run[0] == str(first.id) for row in world.sink.rows(*run)}
+        assert rows.issuperset(range(_left(first)[1] + 1)), "I5: the cursor of the scheduled task has skipped records"
 
     def _readers(self) -> list[tuple[SimNode, TaskReader]]:
         if (task := self._task) is None:

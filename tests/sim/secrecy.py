@@ -40,9 +40,7 @@ def told(payload: bytes) -> None:
 def kept(world: "World") -> None:
     """Logs, bases, archives and the small files of all disks."""
     for node in world.members:
-        assert _NEEDLE not in b"".join(_parts(node.disk.content)), (
-            f"I21: the disk of {node.name} holds a secret"
-        )
+        assert _NEEDLE not in b"".join(_parts(node.disk.content)), f"I21: the disk of {node.name} holds a secret"
 
 
 def _parts(content: Content) -> list[bytes]:

@@ -50,9 +50,7 @@ class SimCommons:
 
     def _set(self, holder: Holder) -> None:
         rng = self._rng
-        values = {
-            key: rng.choice((UNSET, b"1", b"2", b"3")) for key in rng.choices([*KEYS], [*KEYS.values()], k=2)
-        }
+        values = {key: rng.choice((UNSET, b"1", b"2", b"3")) for key in rng.choices([*KEYS], [*KEYS.values()], k=2)}
         lasts = rng.choice((None, None, None, 5, 5000))
         self._made.append(
             holder.settings.draft(values, node=holder.node.name, who="", now=self._clock.now, lasts=lasts)
@@ -106,8 +104,6 @@ class SimCommons:
         for at in (now, now + 5000):
             assert counting(held, at) == counting(made, at), "a setting has lost its value"
         assert list(held[-HISTORY:]) == made[-HISTORY:], "the history of the settings has a gap"
-        assert {token.key for token in tokens if token.withdrawn} == self._withdrawn, (
-            "a withdrawn token is valid"
-        )
+        assert {token.key for token in tokens if token.withdrawn} == self._withdrawn, "a withdrawn token is valid"
         self._world.hits["conflict of settings"] += len(list(conflicts(held)))
         self._world.hits["revision dropped"] += len(made) - len(held)

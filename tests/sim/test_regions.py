@@ -23,9 +23,7 @@ def test_a_task_is_kept_and_run_at_home_and_copied_elsewhere(seed: int) -> None:
     tasks = [task for region in planet.regions for task in planet.submit(region)]
     planet.settle()
     for task in tasks:
-        holders = [
-            node.config.region for node in planet.world.members if node.entry_of(task.slot, task.batch)
-        ]
+        holders = [node.config.region for node in planet.world.members if node.entry_of(task.slot, task.batch)]
         home = region_of(task.slot)
         assert holders.count(home) == 2
         assert len(holders) == 3
@@ -157,9 +155,7 @@ def test_a_wide_area_buries_nobody(seed: int) -> None:
                 network.shape(replace(WIDE, loss=0.01), sources=[one.name], destinations=[other.name])
     planet.run(180.0)
     for node in planet.world.members:
-        assert not any(
-            node.core.ownership.damping.deaths(other.name, node.now) for other in planet.world.members
-        )
+        assert not any(node.core.ownership.damping.deaths(other.name, node.now) for other in planet.world.members)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -44,20 +44,13 @@ class Apart:
             return
         self.starts.setdefault(job.key.task, []).append((world.clock.now, here))
         for node in world.members:
-            if (
-                node is here
-                or not node.up
-                or node.frozen
-                or world.clock.now - self.woken.get(node.name, -1.0) < 1.0
-            ):
+            if node is here or not node.up or node.frozen or world.clock.now - self.woken.get(node.name, -1.0) < 1.0:
                 continue  # a node that stood still goes on for a moment: a lease is no fence
             assert job.key not in node.runner.jobs, f"{job.key} runs on {node.name} and {here.name}"
             if self.sides.get(node.name) != self.sides.get(here.name):
                 jobs = node.runner.jobs.values()
                 both = [one.key for one in jobs if one.key.task == job.key.task and one.token != job.token]
-                assert not both, (
-                    f"{job.key} starts on {here.name}, and {both} run across the cut on {node.name}"
-                )
+                assert not both, f"{job.key} starts on {here.name}, and {both} run across the cut on {node.name}"
 
     def cut(self, inside: Iterable[SimNode]) -> None:
         names = {node.name for node in inside}
@@ -70,9 +63,7 @@ class Apart:
 
     def ran_in(self, tasks: list[Submitted], since: float = 0.0) -> set[str]:
         """The regions in which jobs of these started."""
-        return {
-            node.config.region for task in tasks for at, node in self.starts.get(task.id, ()) if at >= since
-        }
+        return {node.config.region for task in tasks for at, node in self.starts.get(task.id, ()) if at >= since}
 
 
 @contextmanager

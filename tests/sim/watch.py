@@ -42,9 +42,7 @@ class Watch:
     def born(self, node: SimNode) -> None:
         """No two lives write under one name: an author's sequence would say two things."""
         life = (node.name, node.life)
-        assert self._writers.setdefault(node.core.writer, life) == life, (
-            f"I12: {node.core.writer} lives twice"
-        )
+        assert self._writers.setdefault(node.core.writer, life) == life, f"I12: {node.core.writer} lives twice"
         for slot, ledger in node.core.replicator.ledgers.items():
             self._holders[node.name, node.life, slot] = ledger.claim()
         node.core.listeners.append(lambda slot, changes, author: self._changed(node, slot, changes, author))
@@ -84,9 +82,7 @@ class Watch:
         before = self._claimed.get(where, (0, 0))
         subject = self.world.member_of(member.id)
         current = subject is not None and subject.up and subject.boot == member.boot < before[0] >> 32
-        assert belief >= before or current, (
-            f"I14: {node.name} went from {before} to {belief} about {member.id}"
-        )
+        assert belief >= before or current, f"I14: {node.name} went from {before} to {belief} about {member.id}"
         self._claimed[where] = belief
         if subject is not None and subject.boot == member.boot and hasattr(subject, "swim"):
             own = subject.swim.members[subject.name].incarnation
@@ -127,9 +123,7 @@ class Watch:
         assert plan is not None, f"I3: {job.key} has no plan"
         needle = f"p|{task.batch}|{task.place}|{job.key.run}|{steward.core.writer}".encode()
         unsynced = any(
-            item[0] == task.slot
-            and needle in item[3]
-            and not self.world.holders((task.slot, item[1], item[2]))
+            item[0] == task.slot and needle in item[3] and not self.world.holders((task.slot, item[1], item[2]))
             for item in steward.disk.pending
         )
         assert not unsynced or len(run.plans) > 1, f"I3: {job.key} was leased before its plan was durable"
@@ -151,9 +145,7 @@ class Watch:
             where = (node.name, node.life, key)
             before = self._tokens.get(where)
             if before is not None and before[0] is lease:
-                assert lease.token >= before[1], (
-                    f"I4: {node.name} took {lease.token} for {before[1]} on {key}"
-                )
+                assert lease.token >= before[1], f"I4: {node.name} took {lease.token} for {before[1]} on {key}"
             self._tokens[where] = (lease, lease.token)
 
     def _under_the_largest(self, steward: SimNode, job: Job, slot: int) -> None:
@@ -223,9 +215,7 @@ class Watch:
             self.world.hits["claim of a lone node outvoted"] += 1
             return
         delay = node.core.config.ownership.takeover_delay
-        assert member.state not in LIVE or not member.meta.ready, (
-            f"I3: slot {slot} was taken from live {holder}"
-        )
+        assert member.state not in LIVE or not member.meta.ready, f"I3: slot {slot} was taken from live {holder}"
         early = member.state is State.DEAD and node.now < member.since + delay
         assert not early, f"I3: {node.name} took slot {slot} before the delay"
 

@@ -124,9 +124,7 @@ class Workload:
     def _small(self, name: str) -> bytes:
         sink = "plain" if self._simple.random() < 0.2 else "model"
         fail = int(self._simple.random() < 0.03)
-        return spec(
-            self._simple.randint(0, CHUNK), fail=fail, sharded=False, secret=False, name=name, sink=sink
-        )
+        return spec(self._simple.randint(0, CHUNK), fail=fail, sharded=False, secret=False, name=name, sink=sink)
 
     def _submit(
         self, raws: list[bytes], tenant: str, key: str, region: str, through: SimNode | None
@@ -173,9 +171,7 @@ class Workload:
         if not any(task.excused for task in tasks) and self._send(submission, key, tasks):
             self.world.hits["submitted again"] += 1
 
-    def _send(
-        self, submission: Submission, key: str, tasks: list[Submitted], through: SimNode | None = None
-    ) -> bool:
+    def _send(self, submission: Submission, key: str, tasks: list[Submitted], through: SimNode | None = None) -> bool:
         node = self._holder(submission.slot) if through is None else self.forwarded(through, submission.slot)
         if node is None:
             return False

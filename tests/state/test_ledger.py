@@ -74,9 +74,7 @@ class World:
             case "b":
                 start = rng.choice([0, 2])
                 specs = [f'{{"n":{i}}}'.encode() for i in range(start, start + 2)]
-                at = (
-                    1 + (sum(author.encode()) * 3 + start) % 5
-                )  # a part is immutable: the same whenever it is written
+                at = 1 + (sum(author.encode()) * 3 + start) % 5  # a part is immutable: the same whenever it is written
                 part = Part("t", "key", at, start, 4, specs, author, "c", "name")
                 return batch, model.key_of("b", batch, start, author), part
             case "o":

@@ -112,9 +112,7 @@ def test_the_later_of_pause_and_resume_counts() -> None:
     assert not merge.desired([wish(2, "resume"), wish(1, "pause")]).paused
     assert merge.desired([wish(2, "resume"), wish(3, "pause"), wish(1, "pause")]).paused
     again = merge.desired([wish(1, "pause"), wish(2, "delete"), wish(3, "undelete")])
-    assert (again.paused, again.deleted) == (False, False), (
-        "a task that is made anew does not inherit the pause"
-    )
+    assert (again.paused, again.deleted) == (False, False), "a task that is made anew does not inherit the pause"
 
 
 def test_a_replaced_spec_drops_what_was_set_on_the_old_one() -> None:

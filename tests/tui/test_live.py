@@ -47,9 +47,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
 def once(*argv: str, cwd: Path) -> "subprocess.CompletedProcess[str]":
     environ = {**ENVIRON, "HOME": str(cwd)}
     command = [sys.executable, "-P", "-m", "tui", *argv]
-    return subprocess.run(
-        command, env=environ, cwd=cwd, capture_output=True, text=True, timeout=60, check=False
-    )
+    return subprocess.run(command, env=environ, cwd=cwd, capture_output=True, text=True, timeout=60, check=False)
 
 
 def test_one_frame_in_a_pipe(node: RunningNode, tmp_path: Path) -> None:
@@ -138,9 +136,7 @@ def test_an_unknown_key_does_nothing(node: RunningNode) -> None:
 async def test_sorting_and_the_filter_reach_all_tasks(node: RunningNode) -> None:
     async with Client([node.url], None) as client:
         for n in range(6):
-            await client.submit_task(
-                {**TASK, "name": f"feed-{n}", "schedule": "0 0 1 1 *", "priority": 4 + n}
-            )
+            await client.submit_task({**TASK, "name": f"feed-{n}", "schedule": "0 0 1 1 *", "priority": 4 + n})
         done = (await client.submit_task({**TASK, "name": "feed-done"})).id
         await over(client, done)
         watcher = Watcher(client, Clock())
@@ -226,9 +222,7 @@ async def test_drill_and_control(node: RunningNode) -> None:
         assert isinstance(wish, Control)
         assert await watcher.control(wish.action, *wish.refs) == "slow: paused"
         assert "no task 'gone'" in await watcher.control("pause", "gone")
-        assert (await watcher.control("rate=5/s", task.id, "gone")).startswith(
-            "rate=5/s: 1 of 2 tasks; gone: "
-        )
+        assert (await watcher.control("rate=5/s", task.id, "gone")).startswith("rate=5/s: 1 of 2 tasks; gone: ")
         await watcher.control("priority=8", task.id)
         changed = await client.get_task(task.id)
         assert (changed.priority, changed.spec["limits"]["rate"]) == (8, 5)

@@ -40,13 +40,9 @@ class DatesSource(Source[DatesOptions]):
         """Plan one shard for each year, or for each slice of a range."""
         if request.range is None:
             years = range(self.options.first.year, self.options.last.year + 1)
-            return [
-                ShardPlan(key=str(year), start=f"{year - 1}-12-31", end=f"{year}-12-31") for year in years
-            ]
+            return [ShardPlan(key=str(year), start=f"{year - 1}-12-31", end=f"{year}-12-31") for year in years]
         if request.range.field != "date":
-            raise Permanent(
-                f"there is no field {request.range.field!r}; a range is one of date", code="field"
-            )
+            raise Permanent(f"there is no field {request.range.field!r}; a range is one of date", code="field")
         gaps = request.ranges or [(request.range.from_, request.range.to)]
         slices = [piece for gap in gaps for piece in ordering.split_range(*gap, request.range.step)]
         return [ShardPlan(key=f"{index:04d}", covers=covers) for index, covers in enumerate(slices)]

@@ -12,9 +12,7 @@ class PickOptions(PluginOptions, kw_only=True):
 
     fields: Annotated[
         dict[str, str],
-        about(
-            "The fields to keep, each with its new name. Others are dropped.", {"date": "day"}, min_length=1
-        ),
+        about("The fields to keep, each with its new name. Others are dropped.", {"date": "day"}, min_length=1),
     ]
     strict: Annotated[bool, about("Whether a record that lacks one of them is refused.", False)] = True
 

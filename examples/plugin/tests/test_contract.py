@@ -27,7 +27,5 @@ def test_range() -> None:
 
 def test_pick() -> None:
     options = PickOptions(fields={"date": "day"})
-    records = asyncio.run(
-        check_transform(PickTransform, options, [{"date": "2024-01-01", "weekday": "Monday"}])
-    )
+    records = asyncio.run(check_transform(PickTransform, options, [{"date": "2024-01-01", "weekday": "Monday"}]))
     assert records == [{"day": "2024-01-01"}]

@@ -202,9 +202,7 @@ def _has_seasons(spec: TaskSpec) -> bool:
     if spec.schedule is None:
         return False
     first = next_instant(spec.schedule, "UTC", dt.datetime(2001, 1, 1, tzinfo=dt.UTC))
-    return (
-        dt.timedelta(minutes=1) <= next_instant(spec.schedule, "UTC", first) - first <= dt.timedelta(days=7)
-    )
+    return dt.timedelta(minutes=1) <= next_instant(spec.schedule, "UTC", first) - first <= dt.timedelta(days=7)
 
 
 def _new_fields(fact: RunFact) -> Iterator[Anomaly]:

@@ -50,22 +50,14 @@ def is_name(name: object) -> bool:
 def _united(one: dict[str, int] | None, other: dict[str, int] | None) -> dict[str, int] | None:
     if one is None or other is None or len(names := one | other) > MOST_FIELDS:
         return None
-    return (
-        one
-        if one == other
-        else {name: one.get(name, SOMETIMES) | other.get(name, SOMETIMES) for name in names}
-    )
+    return one if one == other else {name: one.get(name, SOMETIMES) | other.get(name, SOMETIMES) for name in names}
 
 
-def added(
-    streams: Mapping[str, StreamProfile], more: Mapping[str, StreamProfile]
-) -> dict[str, StreamProfile]:
+def added(streams: Mapping[str, StreamProfile], more: Mapping[str, StreamProfile]) -> dict[str, StreamProfile]:
     found = dict(streams)
     for name, profile in more.items():
         if known := found.get(name):
-            found[name] = StreamProfile(
-                known.records + profile.records, _united(known.fields, profile.fields)
-            )
+            found[name] = StreamProfile(known.records + profile.records, _united(known.fields, profile.fields))
         elif len(found) < MOST_STREAMS:
             found[name] = profile
     return found

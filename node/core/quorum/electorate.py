@@ -109,9 +109,7 @@ class Electorates:
 
     # ---- a new map
 
-    def want(
-        self, present: Mapping[NodeId, Candidate], alive: frozenset[NodeId], now: float, wait: float
-    ) -> bool:
+    def want(self, present: Mapping[NodeId, Candidate], alive: frozenset[NodeId], now: float, wait: float) -> bool:
         """Add a new electorate once the known members have been the same for `wait` seconds. Returns whether it did."""
         self.forgotten -= alive
         candidates = {**self._foreign, **present}

@@ -13,9 +13,7 @@ RETRY = 0.5
 
 
 class Propose(Protocol):
-    def __call__(
-        self, kind: str, slot: int, token: LeaseToken, done: Callable[[Result], None], /
-    ) -> None: ...
+    def __call__(self, kind: str, slot: int, token: LeaseToken, done: Callable[[Result], None], /) -> None: ...
 
 
 class _Slot:

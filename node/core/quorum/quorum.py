@@ -163,9 +163,7 @@ class Leases:
         without_leases = {at[key] for key in not_leased if key in at} - {
             slot for key, slot in at.items() if key not in not_leased
         }
-        granted = self.slot_leases.grant(
-            sender, [slot for slot in asked.slots if slot not in without_leases], now
-        )
+        granted = self.slot_leases.grant(sender, [slot for slot in asked.slots if slot not in without_leases], now)
         self._outbox.append(Send(sender, messages.PauseTold(asked.stamp, granted, not_leased)))
 
     def tick(self, now: float) -> None:
@@ -350,14 +348,7 @@ class Leases:
 
     def flush(self) -> list[Effect]:
         """All effects since the last flush. Answers wait until all promises made before them are on disk."""
-        if not (
-            self._dirty
-            or self.voter.changed
-            or self._answers
-            or self._held_back
-            or self._outbox
-            or self._asks
-        ):
+        if not (self._dirty or self.voter.changed or self._answers or self._held_back or self._outbox or self._asks):
             return []
         out: list[Effect] = []
         if self._dirty or self.voter.changed:

@@ -107,18 +107,14 @@ class Round:
         grant = self._seen() if self.kind == "read" else None
         if grant is None:
             return Result(won=True, token=self.token, until=until)
-        return Result(
-            won=True, token=self.token, until=until, grant=grant.grant, left=grant.left, note=grant.note
-        )
+        return Result(won=True, token=self.token, until=until, grant=grant.grant, left=grant.left, note=grant.note)
 
     def _lost(self) -> Result:
         seen = self._seen()
         silent = tuple(sorted({n for voters in self._sets() for n in voters} - self._told.keys()))
         if seen is None:
             return Result(won=False, token=self.token, silent=silent)
-        return Result(
-            won=False, token=self.token, grant=seen.grant, left=seen.left, note=seen.note, silent=silent
-        )
+        return Result(won=False, token=self.token, grant=seen.grant, left=seen.left, note=seen.note, silent=silent)
 
     def _seen(self) -> Told | None:
         """The newest grant that voters reported. Except for a read, the grant to this very request does not count."""

@@ -72,12 +72,9 @@ def superseded(facts: TaskFacts, run: str, root: str) -> list[str]:
     same records again. Replaying their dead letters too would write these records twice.
     """
     roots = {
-        name: (fact.origin if (fact := merge.run_fact(run.facts)) else "") or name
-        for name, run in facts.runs.items()
+        name: (fact.origin if (fact := merge.run_fact(run.facts)) else "") or name for name, run in facts.runs.items()
     }
-    return [
-        letter.id for name, letter in merge.letters_of(facts) if name != run and roots.get(name, name) != root
-    ]
+    return [letter.id for name, letter in merge.letters_of(facts) if name != run and roots.get(name, name) != root]
 
 
 def left(request: Request, facts: TaskFacts) -> list[dict[str, object]]:

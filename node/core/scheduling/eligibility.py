@@ -26,9 +26,7 @@ class Needs(msgspec.Struct, frozen=True, kw_only=True):
     placement: PlacementSpec | None = None
 
 
-def refusals(
-    node: NodeId, facts: NodeFacts, needs: Needs, region: str = "", *, drained: bool = False
-) -> list[str]:
+def refusals(node: NodeId, facts: NodeFacts, needs: Needs, region: str = "", *, drained: bool = False) -> list[str]:
     """Human-readable reasons why this node cannot run the task; empty if it can.
 
     `region`: the steward's region; the task stays there unless it names a region or nodes. `drained`: the node is
@@ -63,11 +61,7 @@ def root_refusals(node: NodeId, facts: NodeFacts, needs: Needs) -> list[str]:
             cause = facts.root_errors.get(name)
             reasons.append(f"has no root {name}" + (f" ({cause})" if cause else ""))
         elif fingerprint != wanted and node != needs.origin:
-            remedy = (
-                "mount the share there"
-                if shared
-                else "set shared = true if it is the same folder on all nodes"
-            )
+            remedy = "mount the share there" if shared else "set shared = true if it is the same folder on all nodes"
             reasons.append(f"has a different folder as root {name} ({remedy})")
     return reasons
 

@@ -371,9 +371,7 @@ class Executor:
         If a job's slot has a new steward that has not leased the job yet, both are told.
         """
         keys: dict[NodeId, list[JobKey]] = {peer: [] for peer in sorted(self._peers)}
-        leases: list[tuple[list[JobKey], _Lease | _BundleLease]] = [
-            ([key], held) for key, held in self._leases.items()
-        ]
+        leases: list[tuple[list[JobKey], _Lease | _BundleLease]] = [([key], held) for key, held in self._leases.items()]
         for bundle, shared in self._bundles.items():
             leases.append(([key for key in bundle.specs if key in shared.members], shared))
         for of_slot, held in leases:

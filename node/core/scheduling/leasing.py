@@ -103,9 +103,7 @@ class Leasing:
             if self._knows_all(work):
                 self.table.wake(work, self.table.now)
         wanted = {key[0] for key in self._awaiting & self.pausing}
-        wanted |= {
-            key[0] for key in self.pausing if (run := tasks[key].run) is not None and run.phase != "wait"
-        }
+        wanted |= {key[0] for key in self.pausing if (run := tasks[key].run) is not None and run.phase != "wait"}
         self._slot_leases.wanted = frozenset(wanted & self.table.mine.keys())
 
     def given_up(self, slot: int) -> None:
@@ -221,9 +219,7 @@ class Leasing:
                 return
             self._own_credit = self._executor.credit()
             room = [self._credit_of(node) for node in self._everyone()]
-            item = self.table.backlog.next(
-                short=self._takes_short(room), long=any(credit.long > 0 for credit in room)
-            )
+            item = self.table.backlog.next(short=self._takes_short(room), long=any(credit.long > 0 for credit in room))
             if item is None:
                 return
             unread = isinstance(item, BulkGroup) and item.needs is None
@@ -454,9 +450,7 @@ class Leasing:
                 lost = {
                     shard.key
                     for shard in run.leased()
-                    if shard.node == node
-                    and shard.since < before
-                    and run.job_key(str(work.id), shard) not in held
+                    if shard.node == node and shard.since < before and run.job_key(str(work.id), shard) not in held
                 }
                 self._release(work, lost)
 

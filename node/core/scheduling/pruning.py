@@ -40,9 +40,7 @@ def ended_before(work: LiveTask, ms: int) -> list[str]:
 
 
 def _finished_ms(work: LiveTask, name: str) -> int:
-    return max(
-        (fact.finished_ms or fact.started_ms for fact in work.facts.runs[name].facts.values()), default=0
-    )
+    return max((fact.finished_ms or fact.started_ms for fact in work.facts.runs[name].facts.values()), default=0)
 
 
 def _removable(work: LiveTask, names: Iterable[str]) -> list[str]:
@@ -64,9 +62,7 @@ def _removable(work: LiveTask, names: Iterable[str]) -> list[str]:
 def _unfinished(task: TaskFacts) -> list[str]:
     """Past runs that became known late, and whose end may still arrive."""
     facts = ((name, merge.run_fact(run.facts)) for name, run in sorted(task.runs.items()))
-    return [
-        name for name, fact in facts if fact and fact.state == "running" and is_past(task.summaries, name)
-    ]
+    return [name for name, fact in facts if fact and fact.state == "running" and is_past(task.summaries, name)]
 
 
 def summary_facts(work: LiveTask, names: list[str], writer: Writer) -> list[tuple[str | None, str, Fact]]:
@@ -136,9 +132,7 @@ def _collected(work: LiveTask, old: TaskFacts) -> Iterator[Collected]:
 def _with_letters(work: LiveTask, summary: Summary) -> Summary:
     """Dead letters outlive their run while they are listed. A writer may still add or erase some in its last run."""
     task, listed = work.facts, merge.letters_of(work.facts)
-    runs = dict.fromkeys(summary.through.values(), 0) | Counter(
-        run for run, _ in listed if run <= summary.last
-    )
+    runs = dict.fromkeys(summary.through.values(), 0) | Counter(run for run, _ in listed if run <= summary.last)
     past = {letter for run, letter in task.letters() if run <= summary.last}
     stored = {letter for run, letter in task.letters() if run in runs or run > summary.last}
     stored.update(one.get("id", "") for asked in work.desired.requests for one in asked.letters)

@@ -284,9 +284,7 @@ class BulkGroup:
 
     def overdue(self, node: NodeId, before: float, held: set[int]) -> list[int]:
         """Tasks that were leased to the node before `before`, and that it does not have."""
-        return [
-            i for i, (holder, at) in self.leased.items() if holder == node and at < before and i not in held
-        ]
+        return [i for i, (holder, at) in self.leased.items() if holder == node and at < before and i not in held]
 
     def give_back(self, indices: list[int]) -> None:
         for index in indices:

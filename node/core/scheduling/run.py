@@ -164,9 +164,7 @@ class Shards(dict[str, LiveShard]):
     """The shards of a run by key, with an index by state, because there may be a hundred thousand of them."""
 
     def __init__(self, plans: Iterable[PlannedShard] = ()) -> None:
-        self._by_state: ByState = defaultdict(
-            OrderedDict
-        )  # a dict is slow to find its first item after deletions
+        self._by_state: ByState = defaultdict(OrderedDict)  # a dict is slow to find its first item after deletions
         super().__init__((plan.key, LiveShard(plan, self._by_state)) for plan in plans)
         self._by_state["pending"].update(self)
         self.weight = sum(shard.plan.weight for shard in self.values())
@@ -357,11 +355,7 @@ class LiveRun:
     @property
     def continues(self) -> bool:
         """Whether the run continues where the last one ended, without a field as a cursor."""
-        return (
-            self.solo
-            and self.effective.spec.mode == "incremental"
-            and self.effective.spec.incremental is None
-        )
+        return self.solo and self.effective.spec.mode == "incremental" and self.effective.spec.incremental is None
 
     @property
     def lower_bound(self) -> Since | None:

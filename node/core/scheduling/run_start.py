@@ -94,11 +94,7 @@ def _continued(work: LiveTask, run: LiveRun) -> str:
         return ""
     if fact.sink_generation is not None and not (fact.origin or fact.totals.written):
         return ""  # it was stopped before it stored anything; the sink may have another run under its id
-    return (
-        last
-        if fact.state in ("failed", "cancelled") and fact.revision >= work.desired.cursor_revision
-        else ""
-    )
+    return last if fact.state in ("failed", "cancelled") and fact.revision >= work.desired.cursor_revision else ""
 
 
 def _overtaken(work: LiveTask, run: LiveRun) -> bool:

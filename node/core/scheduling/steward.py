@@ -126,9 +126,7 @@ class Steward:
                 claim = ledger.claim()
                 token = (claim[0] + 1, self.table.me, self.table.boot)
                 self.table.mine[slot] = token
-                self.table.write(
-                    slot, None, model.key_of("e", self.table.writer), model.StewardClaim(token[0])
-                )
+                self.table.write(slot, None, model.key_of("e", self.table.writer), model.StewardClaim(token[0]))
                 self._adopt_slot(slot)
 
     def reports(self, sender: NodeId, reports: list[Report]) -> None:
@@ -143,9 +141,7 @@ class Steward:
         if of_one_batch([key.task for key in success.keys]):
             self.results.succeeded(sender, success)
             self.table.effects.append(Send(sender, messages.Acknowledged(success.keys)))
-            self._next_unpark = min(
-                self._next_unpark, self.table.now + UNPARK_EACH * self.table.backlog.parked
-            )
+            self._next_unpark = min(self._next_unpark, self.table.now + UNPARK_EACH * self.table.backlog.parked)
 
     def settled(self, write_id: int, level: int) -> None:
         """A write is durable on `level` disks, or the disk was too slow for it (0). Continue runs whose plan is on
@@ -209,9 +205,7 @@ class Steward:
     @property
     def _has_changes(self) -> bool:
         adopts = self._unadopted and self._allowance > 0
-        return bool(
-            adopts or self._dirty_slots or self._fresh or self._touched or self.results.single_reports
-        )
+        return bool(adopts or self._dirty_slots or self._fresh or self._touched or self.results.single_reports)
 
     def _apply_changes(self) -> None:
         if self._recheck_all:

@@ -102,11 +102,7 @@ class LiveTask:
 
     def speeds_for(self, shard: LiveShard) -> Speeds | None:
         """None if speed does not decide where the shard runs. The shards of files and tables need all CPUs."""
-        if (
-            self.effective.spec.schedule is None
-            or self.run is None
-            or not (self.run.solo or shard.plan.affinity)
-        ):
+        if self.effective.spec.schedule is None or self.run is None or not (self.run.solo or shard.plan.affinity):
             return None
         self._speeds = self._speeds or Speeds()
         return self._speeds
@@ -169,9 +165,7 @@ class LiveTask:
         """Whether the schedule is in force. A cancel ends it until the task is submitted again."""
         if self.effective.spec.schedule is None or self.desired.deleted:
             return False
-        asked = max(
-            (request.revision for request in self.desired.requests if request.kind == "run"), default=0
-        )
+        asked = max((request.revision for request in self.desired.requests if request.kind == "run"), default=0)
         return asked > self.desired.cancelled_at
 
     @property
@@ -229,9 +223,7 @@ class LiveTask:
         begun = [
             Request(name, 0, fact.scheduled_ms, "schedule")
             for name, facts in sorted(self.facts.runs.items())
-            if name not in names
-            and (fact := merge.run_fact(facts.facts)) is not None
-            and fact.state == "running"
+            if name not in names and (fact := merge.run_fact(facts.facts)) is not None and fact.state == "running"
         ]
         known = [*asked, *begun]
         if begun and not all(by_schedule(request.run) for request in begun):

@@ -131,9 +131,7 @@ class Oidc:
             "code_verifier": given.verifier,
             "redirect_uri": given.redirect_uri,
         }
-        issued = await self._ask(
-            "POST", found.token_endpoint, Issued, data=form, headers=_credentials(provider)
-        )
+        issued = await self._ask("POST", found.token_endpoint, Issued, data=form, headers=_credentials(provider))
         if not issued.id_token:
             raise _refused(f"the provider says {issued.error[:100]!r}")
         claims = _verified(issued.id_token, await self._ask("GET", found.jwks_uri, dict[str, Any]), provider)
@@ -162,15 +160,11 @@ class Oidc:
         headers = {"Authorization": f"Bearer {access_token}", "Accept": "application/json"}
         claims = await self._ask("GET", url, dict[str, Any], headers=headers)
         if "sub" not in claims:
-            raise _broken(
-                f"its UserInfo endpoint says {str(claims.get('error', 'nothing about a person'))[:100]!r}"
-            )
+            raise _broken(f"its UserInfo endpoint says {str(claims.get('error', 'nothing about a person'))[:100]!r}")
         return claims
 
     async def _discover(self, provider: Provider) -> Discovery:
-        found = await self._ask(
-            "GET", f"{provider.issuer.rstrip('/')}/.well-known/openid-configuration", Discovery
-        )
+        found = await self._ask("GET", f"{provider.issuer.rstrip('/')}/.well-known/openid-configuration", Discovery)
         if found.issuer != provider.issuer:
             raise _broken(f"it calls itself {found.issuer[:200]!r}")
         try:
@@ -230,11 +224,7 @@ def _drop_unverified_email(claims: dict[str, Any]) -> dict[str, Any]:
 def _credentials(provider: Provider) -> dict[str, str]:
     """RFC 6749, 2.3.1."""
     pair = f"{quote(provider.client_id, safe='')}:{quote(provider.client_secret, safe='')}"
-    return (
-        {"Authorization": f"Basic {base64.b64encode(pair.encode()).decode()}"}
-        if provider.client_secret
-        else {}
-    )
+    return {"Authorization": f"Basic {base64.b64encode(pair.encode()).decode()}"} if provider.client_secret else {}
 
 
 def _hashed(text: str) -> str:
@@ -242,12 +232,8 @@ def _hashed(text: str) -> str:
 
 
 def _refused(why: str) -> Refused:
-    return refuse(
-        401, "login", f"you are not signed in: {why}; try again, or ask an admin to check {PROVIDER.key}"
-    )
+    return refuse(401, "login", f"you are not signed in: {why}; try again, or ask an admin to check {PROVIDER.key}")
 
 
 def _broken(why: str) -> Refused:
-    return refuse(
-        502, "provider", f"the provider cannot be used: {why}; ask an admin to check {PROVIDER.key}"
-    )
+    return refuse(502, "provider", f"the provider cannot be used: {why}; ask an admin to check {PROVIDER.key}")

@@ -81,17 +81,13 @@ class Tokens:
         The answer is the only place where the token is ever shown. It expires no later than your own token.
         """
         if caller.tenant is not None and len(self._list_records(caller.tenant)) >= MAX_TOKENS_PER_TENANT:
-            detail = (
-                f"the tenant {caller.tenant} has {MAX_TOKENS_PER_TENANT} access tokens, revoked ones included"
-            )
+            detail = f"the tenant {caller.tenant} has {MAX_TOKENS_PER_TENANT} access tokens, revoked ones included"
             raise refuse(409, "too-many-tokens", f"{detail}: ask an admin of the mesh for another")
         _check_body(body, caller.tenant)
         token = await self.create(
             body.name, body.role, body.expires, tenant=caller.tenant or body.tenant, latest=caller.expires
         )
-        record_change(
-            request, None, {key: getattr(token, key) for key in ("id", "role", "tenant", "expires_at")}
-        )
+        record_change(request, None, {key: getattr(token, key) for key in ("id", "role", "tenant", "expires_at")})
         return Reply(token, {"Location": f"/v1/access-tokens/{token.name}"})
 
     async def create(
@@ -111,13 +107,9 @@ class Tokens:
         """
         if tenant == "default":
             remedy = "create another with `collect tenant create NAME`"
-            raise refuse(
-                409, "not-isolated", f"the tenant default is not isolated, so it has no tokens: {remedy}"
-            )
+            raise refuse(409, "not-isolated", f"the tenant default is not isolated, so it has no tokens: {remedy}")
         if tenant is not None and tenant not in self._host.quotas.tenants:
-            raise refuse(
-                404, "not-found", f"there is no tenant {tenant!r}: run `collect tenant create {tenant}` first"
-            )
+            raise refuse(404, "not-found", f"there is no tenant {tenant!r}: run `collect tenant create {tenant}` first")
         now, text = time.time(), new_token()
         same = [record for record in self._held.all(now) if (record.name, record.tenant) == (name, tenant)]
         if login and len(same) >= MAX_TOKENS_PER_PERSON:
@@ -171,9 +163,7 @@ class Tokens:
             ids = ", ".join(f"{record.id} of {record.tenant}" for record in revoked)
             raise refuse(409, "ambiguous", f"several tenants have a token {name!r}; give its id: {ids}")
         if not revoked:
-            raise refuse(
-                404, "not-found", f"there is no valid access token {name!r}; `collect access list` names them"
-            )
+            raise refuse(404, "not-found", f"there is no valid access token {name!r}; `collect access list` names them")
         await self._host.share_records(self._held, *revoked)
         log.info("an access token was revoked", name=name, ids=[record.id for record in revoked])
         return list(map(self._describe_token, revoked))

@@ -98,9 +98,7 @@ class Courier:
             http.request(method, url, data=data, headers=headers, allow_redirects=False) as answer,
         ):
             if answer.status >= 300:
-                raise Undelivered(
-                    f"{url.host} answered with the status {answer.status}; check url and password"
-                )
+                raise Undelivered(f"{url.host} answered with the status {answer.status}; check url and password")
 
     def _mail(self, receiver: Receiver, message: Message, *, url: URL, password: str) -> None:
         """With a password, the server must offer TLS."""
@@ -128,9 +126,7 @@ class Courier:
 
 
 def _headers(user: str | None, password: str) -> dict[str, str]:
-    proof = (
-        f"Basic {base64.b64encode(f'{user}:{password}'.encode()).decode()}" if user else f"Bearer {password}"
-    )
+    proof = f"Basic {base64.b64encode(f'{user}:{password}'.encode()).decode()}" if user else f"Bearer {password}"
     return {"Content-Type": "application/json"} | ({"Authorization": proof} if password else {})
 
 

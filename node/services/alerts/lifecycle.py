@@ -32,17 +32,13 @@ def limited(groups: Iterable[AlertGroup], known: Collection[str]) -> dict[str, A
     for group in sorted(groups, key=lambda group: (group.id not in known, -group.count, group.id)):
         places[group.tenant, group.rule] += 1
         fits = places[group.tenant, group.rule] <= CAUSES
-        found.append(
-            group if fits else replace(group, id=id_of(group.tenant, group.rule, OTHERS), cause=OTHERS)
-        )
+        found.append(group if fits else replace(group, id=id_of(group.tenant, group.rule, OTHERS), cause=OTHERS))
     return merged(found)
 
 
 def shrinks(alert: Alert, group: AlertGroup | None) -> bool:
     """Whether nodes report fewer tasks than a firing alert has. A new silence counts at once."""
-    return alert.state == "firing" and (
-        group is None or (group.count < alert.count and group.muted <= alert.muted)
-    )
+    return alert.state == "firing" and (group is None or (group.count < alert.count and group.muted <= alert.muted))
 
 
 def present(alert: Alert | None, group: AlertGroup, *, now: datetime, wait: float) -> Alert:
@@ -79,9 +75,7 @@ def wants(name: str, receiver: Receiver, alert: AlertStatus) -> bool:
     return receiver.severity in ("warning", alert.severity)
 
 
-def due(
-    alert: AlertStatus, last: AlertDelivery | None, *, now: datetime, interval: float, repeat: float
-) -> bool:
+def due(alert: AlertStatus, last: AlertDelivery | None, *, now: datetime, interval: float, repeat: float) -> bool:
     """Whether a receiver needs a message now. `repeat`: 0 for never."""
     if alert.silenced or alert.state == "pending":
         return False

@@ -34,11 +34,7 @@ class AlertRoutes:
     @get("/v1/alerts", role="viewer", scope="tenant")
     async def list_alerts(self, caller: Caller, tenant: TenantFilter) -> list[AlertStatus]:
         """List the alerts, one for each cause. Firing alerts come first. A resolved alert is listed for a day."""
-        return [
-            _redact_status(alert, caller)
-            for alert in self._store.statuses()
-            if tenant in (None, alert.tenant)
-        ]
+        return [_redact_status(alert, caller) for alert in self._store.statuses() if tenant in (None, alert.tenant)]
 
     @post("/v1/alerts", role="operator", scope="tenant", status=201, problems=(409, 503))
     async def send_alert(self, body: NewAlert, caller: Caller) -> AlertStatus:
@@ -129,9 +125,7 @@ class AlertRoutes:
         """End a silence now."""
         current = self._store.silences.get(silence)
         if current is None or caller.tenant not in (None, current.tenant):
-            raise refuse(
-                404, "not-found", f"there is no silence {silence!r}; `collect alert silences` lists them"
-            )
+            raise refuse(404, "not-found", f"there is no silence {silence!r}; `collect alert silences` lists them")
         ended = msgspec.structs.replace(current, ends_at=datetime.now(UTC))
         await self._store.silences.put({silence: ended})
         return ended
@@ -139,9 +133,7 @@ class AlertRoutes:
     def _find_alert(self, name: str, caller: Caller) -> Alert:
         alert = self._store.alerts.get(name)
         if alert is None or caller.tenant not in (None, alert.tenant):
-            raise refuse(
-                404, "not-found", f"there is no alert {name!r}; `collect alert list` shows their ids"
-            )
+            raise refuse(404, "not-found", f"there is no alert {name!r}; `collect alert list` shows their ids")
         return alert
 
 

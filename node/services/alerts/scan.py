@@ -66,10 +66,7 @@ class Scan:
                 yield Symptom(None, "health", common_part(warning)[:LONGEST], AlertExample(name, text))
         for title, rule in self._host.settings.all(RULES).items():
             with contextlib.suppress(OSError):  # the node is not ready then, which is an alert too
-                if (
-                    rule.metric == "disk_free"
-                    and rule.excess(free := shutil.disk_usage(self._host.data).free) > 0
-                ):
+                if rule.metric == "disk_free" and rule.excess(free := shutil.disk_usage(self._host.data).free) > 0:
                     example = AlertExample(name, f"{free >> 20:,} MiB are free")
                     yield Symptom(None, title, rule.condition, example, rule.severity)
 

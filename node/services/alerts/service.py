@@ -82,9 +82,7 @@ class Alerts(Service):
         while True:
             changed.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(
-                    max(least, SHORTEST, min(LONGEST, self.host.settings.get(WAIT) / 6))
-                ):
+                async with asyncio.timeout(max(least, SHORTEST, min(LONGEST, self.host.settings.get(WAIT) / 6))):
                     await changed.wait()
             try:
                 least = await step() or 0.0

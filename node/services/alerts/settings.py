@@ -35,9 +35,7 @@ class Receiver(Section, kw_only=True):
 
     def check(self) -> None:
         if self.password and isinstance(self.password, str):
-            raise ValueError(
-                'password must be a secret; run `collect secrets set NAME`, and give {secret = "NAME"}'
-            )
+            raise ValueError('password must be a secret; run `collect secrets set NAME`, and give {secret = "NAME"}')
         if self.kind == "email" and not (self.to and self.from_):
             raise ValueError('an e-mail needs addresses; add from = "a@example.org", to = ["b@example.org"]')
         if self.kind == "email" and self.password and not self.user:
@@ -49,9 +47,7 @@ class Receiver(Section, kw_only=True):
         """Raises ValueError if this kind cannot use the URL."""
         url, scheme = URL(text), "smtp" if self.kind == "email" else "http"
         if url.scheme not in (scheme, f"{scheme}s") or not url.host:
-            raise ValueError(
-                f"url must begin with {scheme}://HOST or {scheme}s://HOST if kind is {self.kind}"
-            )
+            raise ValueError(f"url must begin with {scheme}://HOST or {scheme}s://HOST if kind is {self.kind}")
         return url
 
 
@@ -66,9 +62,7 @@ READERS: dict[str, Callable[[str | float], float]] = {
 class Rule(Section, kw_only=True):
     """`tasks`: a name, or a pattern with *. `for_`: how long the condition must hold."""
 
-    metric: Literal[
-        "lag", "records", "bytes", "duration", "errors", "dead_letters", "failed_share", "disk_free"
-    ]
+    metric: Literal["lag", "records", "bytes", "duration", "errors", "dead_letters", "failed_share", "disk_free"]
     above: str | float | None = None
     below: str | float | None = None
     tasks: ShortText = "*"
@@ -80,9 +74,7 @@ class Rule(Section, kw_only=True):
         if (self.above is None) == (self.below is None):
             raise ValueError("a rule needs one bound; give either above or below")
         if self.metric not in READERS and isinstance(self._bound, str):
-            raise ValueError(
-                f"{self._bound!r} is not a bound for {self.metric}; give a number without quotes"
-            )
+            raise ValueError(f"{self._bound!r} is not a bound for {self.metric}; give a number without quotes")
         self.excess(0)
 
     @property
@@ -108,16 +100,12 @@ RULES: Setting[Rule | None] = Setting(
 )
 WAIT = Setting("alerts.wait", Seconds, 30.0, "How long a new alert waits for more tasks with its cause.")
 INTERVAL = Setting("alerts.interval", Seconds, 300.0, "The minimum time before a message about more tasks.")
-REPEAT = Setting(
-    "alerts.repeat", Seconds, 14_400.0, "How often an open alert is sent again; 0 for once a week."
-)
+REPEAT = Setting("alerts.repeat", Seconds, 14_400.0, "How often an open alert is sent again; 0 for once a week.")
 RESOLVE_AFTER = Setting(
     "alerts.resolve_after", Seconds, 60.0, "How long the cause must be gone before an alert is resolved."
 )
 STALLED_AFTER = Setting(
     "alerts.stalled_after", Seconds, 180.0, "How long a run may make no progress before it raises an alert."
 )
-LINK = Setting(
-    "alerts.link", str, "", "The web page that messages link to; by default the sending node's page."
-)
+LINK = Setting("alerts.link", str, "", "The web page that messages link to; by default the sending node's page.")
 SETTINGS = (RECEIVERS, RULES, WAIT, INTERVAL, REPEAT, RESOLVE_AFTER, STALLED_AFTER, LINK)

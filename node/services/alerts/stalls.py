@@ -93,9 +93,7 @@ class StallDetector:
             return
         ledger, first = self._core.replicator.ledger(group.slot), group.pending[0]
         entry = ledger.batches[group.batch]
-        needs = group.needs or needs_of(
-            decode_spec(ledger.spec(group.batch, first)), entry.roots, entry.origin
-        )
+        needs = group.needs or needs_of(decode_spec(ledger.spec(group.batch, first)), entry.roots, entry.origin)
         if reason := self._core.steward.leasing.explain_no_node(needs):
             yield _blocked(group.tenant, _example_from(group, first, reason), len(group.pending))
         elif reason := self._explain_queue(group.tenant, self._track(group, (len(group),), 0)):
@@ -162,10 +160,7 @@ def _follows_stream(run: LiveRun) -> bool:
 def _is_caught_up(shard: LiveShard) -> bool:
     """Check whether the job waits for its source, and has committed all that it has read."""
     totals = shard.totals
-    committed = (
-        shard.reached in (None, shard.position)
-        or totals.read <= totals.written + totals.skipped + totals.dead
-    )
+    committed = shard.reached in (None, shard.position) or totals.read <= totals.written + totals.skipped + totals.dead
     return shard.state == "running" and committed and wall_ms() - shard.at_ms < MAX_REPORT_AGE_MS
 
 

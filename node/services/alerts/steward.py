@@ -220,9 +220,7 @@ class AlertSteward:
 
 def _symptom(concern: Concern) -> Symptom:
     text = "; ".join(filter(None, (concern.what, concern.effect, concern.remedy)))[:LONGEST]
-    return Symptom(
-        None, "health", concern.id, AlertExample("", text), "critical" if concern.failing else "warning"
-    )
+    return Symptom(None, "health", concern.id, AlertExample("", text), "critical" if concern.failing else "warning")
 
 
 def _sample() -> Alert:

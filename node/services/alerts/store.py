@@ -90,9 +90,7 @@ class Table(Generic[T]):
         return None
 
     def all(self) -> dict[str, T]:
-        names = (
-            entry.name for entry in self._host.shared(AlertLog).all(time.time()) if entry.kind == self._kind
-        )
+        names = (entry.name for entry in self._host.shared(AlertLog).all(time.time()) if entry.kind == self._kind)
         return {name: value for name in names if (value := self.get(name)) is not None}
 
     async def put(self, values: Mapping[str, T | None], *, longer: float = 0) -> None:
@@ -147,9 +145,7 @@ class AlertStore:
         return AlertStatus(
             **msgspec.structs.asdict(alert),
             summary=summary(alert),
-            silenced=any(
-                covers(one, alert) and (not one.tasks or alert.muted == alert.count) for one in silences
-            ),
+            silenced=any(covers(one, alert) and (not one.tasks or alert.muted == alert.count) for one in silences),
             acknowledged_by=taken.by if taken and taken.since == alert.since else None,
             deliveries={name: last for name, last in sent.items() if last and last.since == alert.since},
         )

@@ -40,15 +40,11 @@ def id_of(*parts: str | None) -> str:
     return hashlib.blake2b(repr(parts).encode(), digest_size=6).hexdigest()
 
 
-def symptoms_of(
-    work: LiveTask, rules: Mapping[str, Rule], *, now_ms: int, linger: float
-) -> Iterator[Symptom]:
+def symptoms_of(work: LiveTask, rules: Mapping[str, Rule], *, now_ms: int, linger: float) -> Iterator[Symptom]:
     """`linger`: seconds for which an unusual run counts although later runs were normal."""
     name = work.entry.name or str(work.id)
 
-    def symptom(
-        rule: str, cause: str, text: str, weight: float = 0, severity: Severity = "warning"
-    ) -> Symptom:
+    def symptom(rule: str, cause: str, text: str, weight: float = 0, severity: Severity = "warning") -> Symptom:
         example = AlertExample(name, text[:LONGEST], str(work.id))
         return Symptom(work.tenant, rule, cause[:LONGEST], example, severity, weight)
 
@@ -86,9 +82,7 @@ def find_dead_letters(work: LiveTask) -> Iterator[Symptom]:
         name, task = work.entry.name, str(work.id)
         text = describe_dead_letters(count, name if name and work.tenant == "default" else task)
         example = AlertExample(name or task, text[:LONGEST], task)
-        yield Symptom(
-            work.tenant, "dead_letters", "records were set aside as dead letters", example, weight=count
-        )
+        yield Symptom(work.tenant, "dead_letters", "records were set aside as dead letters", example, weight=count)
 
 
 def _figure(work: LiveTask, metric: str, now_ms: int) -> float | None:

@@ -135,9 +135,7 @@ class Chain:
                     raise Changed(f"entry {number - 1} was changed, or others beside it removed")
                 last = _hash(line)
                 if heads.get(number, last) != last:
-                    raise Changed(
-                        f"entry {number} or an earlier one was changed: other nodes remember another"
-                    )
+                    raise Changed(f"entry {number} or an earlier one was changed: other nodes remember another")
         if max([self.number, *heads]) > number:
             raise Changed(f"the entries after {number} are missing")
         if number > self.number:

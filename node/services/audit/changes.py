@@ -22,9 +22,7 @@ def changes(before: Any, after: Any) -> dict[str, tuple[Any, Any]]:
     """JSON pointer -> (value before, value after)."""
     old, new = (dict(_leaves(msgspec.to_builtins(value), "")) for value in (before, after))
     changed = (at for at in old | new if old.get(at) != new.get(at))
-    return {
-        at[:LONGEST]: (_masked(at, old.get(at)), _masked(at, new.get(at))) for at in islice(changed, MOST)
-    }
+    return {at[:LONGEST]: (_masked(at, old.get(at)), _masked(at, new.get(at))) for at in islice(changed, MOST)}
 
 
 def _leaves(value: Any, pointer: str) -> Iterator[tuple[str, Any]]:

@@ -88,9 +88,7 @@ class Backup(Service):
             following = sorted(core.ownership.live() - {core.me}, key=lambda node: (node < core.me, node))[:2]
             answers = await self.host.rpc.call_all(following, ReadBackupStatus())
             peers = list(filter(None, answers.values()))
-            shipper.peers = {
-                peer.node: peer.last for peer in peers if peer.last or peer.error or not peer.url
-            }
+            shipper.peers = {peer.node: peer.last for peer in peers if peer.last or peer.error or not peer.url}
             self._unprotected = [peer.node for peer in peers if not peer.url]
             if boottime() >= self._next_drill and shipper.has_tasks:
                 await self._run_drill(DrillBackup())

@@ -169,9 +169,7 @@ class Shipper:
     def _changed_commons(self) -> dict[str, bytes]:
         now, changed = time.time(), {}
         for commons in self._host.membership.commons:
-            if commons.backed_up and (digest := commons.digest(now)) != self._series.digests.get(
-                commons.name
-            ):
+            if commons.backed_up and (digest := commons.digest(now)) != self._series.digests.get(commons.name):
                 self._series.digests[commons.name] = digest
                 changed[commons.name] = msgspec.msgpack.encode(commons.all(now))
         return changed
@@ -217,9 +215,7 @@ class Shipper:
             problems=problems[:20],
         )
 
-    def _compare(
-        self, series: Series, length: int, numbers: list[int], expected: list[Entry]
-    ) -> tuple[int, list[str]]:
+    def _compare(self, series: Series, length: int, numbers: list[int], expected: list[Entry]) -> tuple[int, list[str]]:
         """How many facts were compared, and the problems."""
         found, wanted = (Replay(self._store, [series.keys.identity], 1 << 62) for _ in range(2))
         wanted.add(Object(name="", node="", until_ms=0, entries=expected))

@@ -34,9 +34,7 @@ class Entry:
     """The name and the cipher for one key of a tenant."""
 
     def __init__(self, secret: bytes, tenant: str, kind: str, key: str) -> None:
-        digest = hashlib.blake2b(
-            msgspec.json.encode([tenant, kind, key]), key=secret, person=VERSION
-        ).digest()
+        digest = hashlib.blake2b(msgspec.json.encode([tenant, kind, key]), key=secret, person=VERSION).digest()
         self.key, self.name = key, f"{tenant}:{kind}:{digest[:16].hex()}"
         self._aes_key = digest[32:]
 

@@ -61,9 +61,7 @@ class MeshLevel:
         others = core.ownership.live() - core.replicator.sync_schedule.far - {core.me}
         holders = defaultdict(list)
         for name in names:
-            chosen = (
-                [core.me, *rank(name, others)[:2]] if self._durable else rank(name, [core.me, *others])[:1]
-            )
+            chosen = [core.me, *rank(name, others)[:2]] if self._durable else rank(name, [core.me, *others])[:1]
             for node in chosen:
                 holders[node].append(name)
         return holders

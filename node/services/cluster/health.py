@@ -154,6 +154,4 @@ def judge_health(concerns: list[Concern]) -> MeshHealth:
 
 def sentence(concern: Concern) -> str:
     """For `collect cluster`."""
-    return "; ".join(
-        filter(None, (f"{concern.what} (since {concern.since})", concern.effect, concern.remedy))
-    )
+    return "; ".join(filter(None, (f"{concern.what} (since {concern.since})", concern.effect, concern.remedy)))

@@ -65,8 +65,6 @@ def _gauges(host: Host) -> dict[str, tuple[str, float]]:
 def _size(folder: Path, pattern: str) -> int:
     size = 0
     for path in folder.glob(pattern):
-        with contextlib.suppress(
-            OSError
-        ):  # the node removes a file of its log when nothing needs it any more
+        with contextlib.suppress(OSError):  # the node removes a file of its log when nothing needs it any more
             size += path.stat().st_size
     return size

@@ -39,9 +39,7 @@ class Drain:
         self._core = core
         self._done = False
         if self.wanted:
-            log.warning(
-                "this node is still draining from before its restart; `collect drain NODE --cancel` stops that"
-            )
+            log.warning("this node is still draining from before its restart; `collect drain NODE --cancel` stops that")
             self._apply(wanted=True)
 
     @property
@@ -98,9 +96,7 @@ class Drain:
             waits_for=self._waits_for(unsafe),
             problem=ALONE if self._alone() else None,
         )
-        progress.done = left and not (
-            progress.slots or progress.copies or progress.running or progress.voting
-        )
+        progress.done = left and not (progress.slots or progress.copies or progress.running or progress.voting)
         return progress
 
     def _waits_for(self, unsafe: list[int]) -> list[str]:
@@ -116,9 +112,7 @@ class Drain:
         done = progress is not None and progress.done
         if done != self._done:
             self._done = done
-            log.info(
-                "drained: everything is elsewhere, this node may be stopped" if done else "no longer drained"
-            )
+            log.info("drained: everything is elsewhere, this node may be stopped" if done else "no longer drained")
 
 
 TIMEOUT = 3.0
@@ -227,9 +221,7 @@ class Nodes:
         member = self._core.ownership.members[target]
         if member.state in LIVE:
             detail = f"node {member.meta.name} is {member.state}: only a node that is dead or has left can be forgotten"
-            raise refuse(
-                409, "alive", f"{detail}; stop it first, or empty it with `collect drain {member.meta.name}`"
-            )
+            raise refuse(409, "alive", f"{detail}; stop it first, or empty it with `collect drain {member.meta.name}`")
         self._retire(target)
         end = boottime() + FORGET_WITHIN
         while self._core.ownership.members[target].state is State.DEAD and boottime() < end:

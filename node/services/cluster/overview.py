@@ -65,9 +65,7 @@ class Overview:
         tasks = Counter[str]()
         for (_tenant, state), number in (await self._host.counts.read_for_users()).items():
             tasks[state] += number
-        return NodeStatus(
-            self.core.copies.short(), dict(tasks), self.load(), self._drain(), self.report.own_warnings()
-        )
+        return NodeStatus(self.core.copies.short(), dict(tasks), self.load(), self._drain(), self.report.own_warnings())
 
     @handles
     async def _report_missing_copies(self, _: ReadMissingCopies) -> NodeStatus:
@@ -205,7 +203,5 @@ class Overview:
         if not found:
             raise refuse(404, "not-found", f"there is no node {ref!r}")
         if len(found) > 1:
-            raise refuse(
-                409, "ambiguous", f"more than one node is called {ref!r}: {', '.join(sorted(found))}"
-            )
+            raise refuse(409, "ambiguous", f"more than one node is called {ref!r}: {', '.join(sorted(found))}")
         return found[0]

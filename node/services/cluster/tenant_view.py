@@ -74,9 +74,7 @@ class TenantView:
         )
 
     async def overview(self, tenant: str) -> MeshOverview:
-        mesh, answers = await asyncio.gather(
-            self._mesh.cluster(), self._host.ask_live_nodes(ReadTenantStatus(tenant))
-        )
+        mesh, answers = await asyncio.gather(self._mesh.cluster(), self._host.ask_live_nodes(ReadTenantStatus(tenant)))
         parts = {str(node): answer for node, answer in answers.items() if answer}
         tasks = sum((Counter(part.tasks) for part in parts.values()), Counter[str]())
         newest_first = zip_longest(*(reversed(part.history) for part in parts.values()), fillvalue=0.0)
@@ -100,22 +98,14 @@ class TenantView:
 
     def _health(self, tenant: str, mesh: MeshHealth | None) -> MeshHealth:
         if (exhausted := self._host.quotas.exhausted(tenant)) is not None:
-            concern = Concern(
-                id="quota", what=str(exhausted), remedy="ask an admin of the mesh", failing=True
-            )
-            return MeshHealth(
-                state="failing", summary="your tasks wait: a quota is used up", concerns=[concern]
-            )
-        of_nodes = judge_health(
-            [concern for concern in (mesh.concerns if mesh else ()) if not concern.tenant]
-        )
+            concern = Concern(id="quota", what=str(exhausted), remedy="ask an admin of the mesh", failing=True)
+            return MeshHealth(state="failing", summary="your tasks wait: a quota is used up", concerns=[concern])
+        of_nodes = judge_health([concern for concern in (mesh.concerns if mesh else ()) if not concern.tenant])
         own = self._mesh.report.list_task_concerns(tenant)
         if not own:
             return MeshHealth(state=of_nodes.state, summary=SUMMARIES[of_nodes.state])
         if of_nodes.concerns:
-            own.append(
-                Concern(id="mesh", what="the mesh needs its admin", failing=of_nodes.state == "failing")
-            )
+            own.append(Concern(id="mesh", what="the mesh needs its admin", failing=of_nodes.state == "failing"))
         return judge_health(own)
 
 

@@ -62,9 +62,7 @@ def shortage_concerns(core: Core, reports: Iterable[MissingCopies]) -> list[Conc
         return []
     what = f"{slots:,} slots with data have fewer than {core.copies.wanted(slot_in(core.config.region, 0))} copies"
     said = [_missed(core, node, count) for node, count in sorted(dead.items())]
-    said += [
-        f"{count:,} are being copied to node {_name(core, node)}" for node, count in sorted(copying.items())
-    ]
+    said += [f"{count:,} are being copied to node {_name(core, node)}" for node, count in sorted(copying.items())]
     return [Concern(id="copies", what=what, effect="; ".join(said))]
 
 
@@ -81,9 +79,7 @@ class CopyWatch:
             self._checks += 1
             if self._checks == LASTING:
                 names = sorted(_name(self._core, node) for node in short.dead)
-                log.warning(
-                    "slots have fewer copies than they should", slots=short.slots, dead=", ".join(names)
-                )
+                log.warning("slots have fewer copies than they should", slots=short.slots, dead=", ".join(names))
             return
         if self._checks >= LASTING:
             log.info("all slots have their copies again")
@@ -97,9 +93,7 @@ def _missed(core: Core, node: NodeId, count: int) -> str:
     if member is not None and member.state is State.DEAD:
         left = max(0.0, member.since + core.config.ownership.replace_after - core.now)
     wait = f"other copies are made in {left / 60:.0f} min"
-    return (
-        f"{count:,} had a copy on dead node {name}: {wait}, or at once with `collect drain {name} --forget`"
-    )
+    return f"{count:,} had a copy on dead node {name}: {wait}, or at once with `collect drain {name} --forget`"
 
 
 def _name(core: Core, node: NodeId) -> str:

@@ -140,8 +140,6 @@ PROBLEMS = frozenset({"ports", "clocks", "roots"})
 def diagnose(nodes: Nodes) -> Iterator[Diagnosis]:
     for name, (check, good) in CHECKS.items():
         yield from [
-            Diagnosis(
-                check=name, state="problem" if name in PROBLEMS else "warning", what=what, remedy=remedy
-            )
+            Diagnosis(check=name, state="problem" if name in PROBLEMS else "warning", what=what, remedy=remedy)
             for what, remedy in check(nodes)
         ] or [Diagnosis(check=name, state="good", what=good)]

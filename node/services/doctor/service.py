@@ -60,9 +60,7 @@ class Doctor(Service):
             return await self.host.rpc.call(node, ExamineNode(), timeout=2 * WITHIN)
         except (NoAnswer, Refused, OSError) as error:
             what = f"{name} was not examined: {error}"
-            return Diagnosis(
-                check="nodes", state="warning", what=what, remedy="look at its log and its version"
-            )
+            return Diagnosis(check="nodes", state="warning", what=what, remedy="look at its log and its version")
 
     @handles
     async def _examine_node(self, _: ExamineNode) -> Examination:
@@ -76,14 +74,10 @@ class Doctor(Service):
             finds_others=host.config.mesh.mdns or bool(host.config.mesh.seeds),
             plugins=frozenset(facts.plugins),
             secrets=frozenset(facts.secrets),
-            shared_roots={
-                name: root_id for name, (shared, root_id) in facts.roots.items() if shared and root_id
-            },
+            shared_roots={name: root_id for name, (shared, root_id) in facts.roots.items() if shared and root_id},
             root_errors=facts.root_errors,
         )
-        await asyncio.gather(
-            *(self._probe(node, examination) for node in host.core.ownership.live() - {host.core.me})
-        )
+        await asyncio.gather(*(self._probe(node, examination) for node in host.core.ownership.live() - {host.core.me}))
         return examination
 
     async def _probe(self, node: NodeId, into: Examination) -> None:
@@ -91,9 +85,7 @@ class Doctor(Service):
         member = self.host.core.ownership.members[node]
         try:
             with contextlib.suppress(Refused):  # the node is reachable, but did not report its time
-                into.skew[member.meta.name] = (
-                    await self.host.rpc.call(node, ReadClock(), timeout=WITHIN) - time.time()
-                )
+                into.skew[member.meta.name] = await self.host.rpc.call(node, ReadClock(), timeout=WITHIN) - time.time()
         except NoAnswer:
             into.unreached[member.meta.name] = member.address
 

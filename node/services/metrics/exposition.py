@@ -65,9 +65,7 @@ def registry_of(metrics: Iterable[Metric]) -> CollectorRegistry:
     for metric in metrics:
         kinds.setdefault(metric.name, metric)
         values, key = series.setdefault(metric.name, defaultdict(float)), tuple(metric.labels.values())
-        values[key] = (
-            max(values[key], metric.value) if metric.name.endswith("_ratio") else values[key] + metric.value
-        )
+        values[key] = max(values[key], metric.value) if metric.name.endswith("_ratio") else values[key] + metric.value
     registry = CollectorRegistry()
     registry.register(_Snapshot([_family(kinds[name], found) for name, found in series.items()]))
     return registry

@@ -38,15 +38,11 @@ class Metrics(Service):
 
     async def _measure_tasks(self, tenant: str | None) -> list[Metric]:
         core = self.host.core
-        call = ListSortedTasks(
-            slots=list(core.table.mine), tenant=tenant, name="?*", sort="-lag", limit=MAX_TASKS
-        )
+        call = ListSortedTasks(slots=list(core.table.mine), tenant=tenant, name="?*", sort="-lag", limit=MAX_TASKS)
         answer = await self.host.rpc.call(core.me, call, timeout=LIST_TIMEOUT)
         tasks, more = answer.tasks, answer.more or len(answer.tasks) > MAX_TASKS
         return [
-            Metric(
-                "collect_task_list_truncated", "gauge", "1 if the node has more tasks than it lists.", more
-            ),
+            Metric("collect_task_list_truncated", "gauge", "1 if the node has more tasks than it lists.", more),
             *(metric for task in tasks[:MAX_TASKS] for metric in _measure_task(task)),
         ]
 
@@ -65,9 +61,7 @@ def _measure_task(task: Task) -> Iterator[Metric]:
             "run_dead_letters": ("Records that the latest run has set aside.", run.records.dead),
         }
         if run.started_at:
-            took = datetime.fromisoformat(run.finished_at or task.as_of) - datetime.fromisoformat(
-                run.started_at
-            )
+            took = datetime.fromisoformat(run.finished_at or task.as_of) - datetime.fromisoformat(run.started_at)
             values["run_duration_seconds"] = "How long the latest run has taken.", took.total_seconds()
     for name, (about, value) in values.items():
         if value is not None:

@@ -161,9 +161,7 @@ class Mirror:
     def _all_of(self, slots: Iterable[int]) -> Tasks:
         archive, replicator = self._host.driver.compactor.batches.archive, self._core.replicator
         return {
-            (slot, batch): None
-            for slot in slots
-            for batch in (*replicator.ledger(slot).batches, *archive.names(slot))
+            (slot, batch): None for slot in slots for batch in (*replicator.ledger(slot).batches, *archive.names(slot))
         }
 
     # ---- writing
@@ -235,9 +233,7 @@ async def _compare(store: Store, table: str, rows: Sequence[Row]) -> list[Differ
         read = await store.read(table, [*versions], ("id", "task", "version", *COMPARED[table]))
     stored = {values["id"]: values for values in read}
     found = [
-        Difference(
-            row.values["id"], row.values["task"], row, difference(row, stored.pop(row.values["id"], None))
-        )
+        Difference(row.values["id"], row.values["task"], row, difference(row, stored.pop(row.values["id"], None)))
         for row in rows
         if row.table == table
     ]

@@ -73,9 +73,7 @@ class Broker:
                     done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
                     if not (end := done.pop()).cancelled():  # the driver cancels calls on a closed channel
                         end.result()
-            raise Retryable(
-                f"the server has closed the connection, or {TASKS} was deleted", code="unreachable"
-            )
+            raise Retryable(f"the server has closed the connection, or {TASKS} was deleted", code="unreachable")
         finally:
             with contextlib.suppress(Exception):  # the connection is already broken
                 await rabbit.close()
@@ -94,9 +92,7 @@ class Broker:
                     continue
                 await _refuse(channel, message, refused.problem)
             except Exception as error:  # noqa: BLE001 -- otherwise the message would come back for ever
-                await _refuse(
-                    channel, message, refuse(500, "internal", f"the node failed: {error!r}").problem
-                )
+                await _refuse(channel, message, refuse(500, "internal", f"the node failed: {error!r}").problem)
             await channel.basic_ack(message.delivery_tag)
 
     async def _publish(self, channel: AbstractChannel) -> None:
@@ -172,6 +168,4 @@ async def _refuse(channel: AbstractChannel, message: DeliveredMessage, problem: 
         delivery_mode=PERSISTENT,
         headers={"problem": text.decode()},
     )
-    await channel.basic_publish(
-        message.body, exchange=REFUSED, properties=properties, mandatory=True, timeout=PATIENCE
-    )
+    await channel.basic_publish(message.body, exchange=REFUSED, properties=properties, mandatory=True, timeout=PATIENCE)

@@ -91,17 +91,13 @@ def rows_of(reader: TaskReader, version: int, tables: Sequence[str]) -> Iterator
         schedule=task.spec.get("schedule"),
     )
     for run in reader.runs():
-        yield row(
-            RUNS, run, partial(_of_run, reader, run), id=f"{task.id}/{run.id}", run=run.id, **_counts(run)
-        )
+        yield row(RUNS, run, partial(_of_run, reader, run), id=f"{task.id}/{run.id}", run=run.id, **_counts(run))
     for letter in reader.dead_letters() if LETTERS in tables else ():
         yield row(LETTERS, letter, partial(_of_letter, letter), id=f"{task.id}/{letter.run}/{letter.id}")
 
 
 def _counts(run: Run) -> dict[str, int]:
-    counts = {
-        f"records_{what}": getattr(run.records, what) for what in ("read", "written", "skipped", "dead")
-    }
+    counts = {f"records_{what}": getattr(run.records, what) for what in ("read", "written", "skipped", "dead")}
     return {**counts, "records_dropped": sum(run.records.dropped.values())}
 
 

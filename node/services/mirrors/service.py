@@ -29,9 +29,7 @@ class Stores(Service):
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         stores = host.config.stores
-        self._stores: dict[str, Mirror | Broker] = {
-            name: Mirror(host, name) for name in MIRRORS if name in stores
-        }
+        self._stores: dict[str, Mirror | Broker] = {name: Mirror(host, name) for name in MIRRORS if name in stores}
         if "rabbitmq" in stores:
             from node.services.mirrors import rabbitmq
 
@@ -117,9 +115,7 @@ class Stores(Service):
         name = call.store
         mirror = self._stores.get(name)
         if not isinstance(mirror, Mirror):
-            raise refuse(
-                409, "no-store", f"it has no [stores.{name}], so its tasks are missing there; add the section"
-            )
+            raise refuse(409, "no-store", f"it has no [stores.{name}], so its tasks are missing there; add the section")
         try:
             async with self._connected(name) as store:
                 return MirrorFindings(*await mirror.verify(store, call.after, repair=call.repair))
@@ -128,6 +124,4 @@ class Stores(Service):
 
 
 def _reason(error: BaseException) -> str:
-    return (
-        f"no answer within {PATIENCE:g} s" if isinstance(error, TimeoutError) else str(error) or repr(error)
-    )
+    return f"no answer within {PATIENCE:g} s" if isinstance(error, TimeoutError) else str(error) or repr(error)

@@ -25,9 +25,7 @@ class SqlStore:
         db = await self._db.connect()
         for table in self.tables:
             while (found := await db.table(None, table)) is None:
-                columns = ", ".join(
-                    f"{db.quoted(name)} {db.type_of(kind)}" for name, kind in COLUMNS[table].items()
-                )
+                columns = ", ".join(f"{db.quoted(name)} {db.type_of(kind)}" for name, kind in COLUMNS[table].items())
                 keys = "PRIMARY KEY (id), UNIQUE (task, id)"
                 await db.define(f"CREATE TABLE IF NOT EXISTS {table} ({columns}, {keys}){db.table_options}")
             self._described[table] = found

@@ -58,9 +58,7 @@ class Page(Service):
         """
         cookie, key = request.app[SESSIONS].open(request)
         answer = json_answer(SessionKey(key=key), status=201)
-        answer.set_cookie(
-            cookie_name(request), cookie, httponly=True, samesite="Strict", secure=request.secure
-        )
+        answer.set_cookie(cookie_name(request), cookie, httponly=True, samesite="Strict", secure=request.secure)
         return answer
 
     @delete("/v1/sessions", role="viewer", scope="shared", answers={204: None})

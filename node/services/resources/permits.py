@@ -66,9 +66,7 @@ class Permits:
 
     def limit(self, setting: Concurrency) -> int:
         """Clients report no latency. If they could use up an adaptive limit, it would never grow again."""
-        return (
-            min(self._adaptive.allowed + len(self.holders), setting.max) if setting.adaptive else setting.max
-        )
+        return min(self._adaptive.allowed + len(self.holders), setting.max) if setting.adaptive else setting.max
 
     def claim(self, request: str, now: float) -> asyncio.Event:
         """Queue the request, or keep its place. The event is set when it has a permit."""
@@ -79,9 +77,7 @@ class Permits:
     def renew(self, request: str, now: float) -> None:
         self.open.setdefault(request, _Claim()).until = now + TTL
 
-    def release(
-        self, request: str, setting: Concurrency, outcome: tuple[float, bool] | None, now: float
-    ) -> None:
+    def release(self, request: str, setting: Concurrency, outcome: tuple[float, bool] | None, now: float) -> None:
         """`outcome`: the request's duration in seconds, and whether the target was overloaded."""
         self.waiting.pop(request, None)
         claim = self.open.pop(request, None)

@@ -24,18 +24,13 @@ def find_remains(facts: TaskFacts, erasure: Erasure) -> list[str]:
     for summary in facts.summaries:
         if erasure.occurs_in([text for _, text, _ in summary.totals.drops.values()]):
             places.add(_ERRORS)
-        if any(
-            erasure.occurs_in_checkpoint(past.notes, [past.cursor, past.covered])
-            for past in summary.collected
-        ):
+        if any(erasure.occurs_in_checkpoint(past.notes, [past.cursor, past.covered]) for past in summary.collected):
             places.add(_CURSOR)
     return [f"{place} of the task's runs" for place in sorted(places)]
 
 
 def _search_run(run: RunFacts, erasure: Erasure) -> Iterator[str]:
-    shards: list[Live | Ended] = [
-        shard for progress in run.live.values() for shard in progress.shards.values()
-    ]
+    shards: list[Live | Ended] = [shard for progress in run.live.values() for shard in progress.shards.values()]
     shards += run.ended.values()
     positions = [shard.position for shard in shards] + [letter.position for letter in run.letters.values()]
     positions += [[shard.start, shard.end] for plan in run.plans.values() for shard in plan.shards]

@@ -70,9 +70,7 @@ class Retention(Service):
 
         The answer comes when that is done. The audit log records the field and the counts, never the values.
         """
-        order = Order(
-            tenant=tenant, task=body.task, plan=body.plan, field=body.field, values=tuple(body.values)
-        )
+        order = Order(tenant=tenant, task=body.task, plan=body.plan, field=body.field, values=tuple(body.values))
         return await self._sweep_mesh(request, order)
 
     async def _sweep_mesh(self, request: web.Request, order: Order) -> list[DeletionReport]:
@@ -105,7 +103,4 @@ class Retention(Service):
     async def metrics(self) -> Iterable[Metric]:
         about = "What retention and erasures have deleted."
         deleted = self._sweeps.deleted.items()
-        return [
-            Metric("collect_deleted_total", "counter", about, count, {"kind": kind})
-            for kind, count in deleted
-        ]
+        return [Metric("collect_deleted_total", "counter", about, count, {"kind": kind}) for kind, count in deleted]

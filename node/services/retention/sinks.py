@@ -63,9 +63,7 @@ class SinkErasures:
             )
             try:
                 # If two erasures rewrote one file at once, the later would restore what the earlier erased.
-                async with (
-                    nullcontext() if erasure.plan else locks.hold(f"erase-{erasure.task}", wait=LOCK_WAIT)
-                ):
+                async with nullcontext() if erasure.plan else locks.hold(f"erase-{erasure.task}", wait=LOCK_WAIT):
                     report = await self._run(job)
             except CollectError as error:
                 problems.append(f"sink {table['plugin']}: {error}")

@@ -77,9 +77,7 @@ class Sweeps:
         answers = await asyncio.gather(*(self._ask(node, some, order) for node, some in slots.items()))
         members = self._core.ownership.members.values()
         answers.append(await self.audit([one.id for one in members if one.state is not State.LEFT], order))
-        return sorted(
-            (one for some in answers for one in some), key=lambda one: (one.tenant or "", one.name or "")
-        )
+        return sorted((one for some in answers for one in some), key=lambda one: (one.tenant or "", one.name or ""))
 
     async def audit(self, nodes: list[NodeId], order: Order) -> list[DeletionReport]:
         """Has these nodes delete the old entries of tenants from their audit logs."""
@@ -129,11 +127,7 @@ class Sweeps:
             await asyncio.sleep(0)
             task = first._replace(place=only.place) if only else first
             rule = Rule() if order.field else rule_of(rules, tenant, name)
-            if (
-                rule is None
-                or not order.names(task, tenant, name)
-                or (only and not self._readers(task, order))
-            ):
+            if rule is None or not order.names(task, tenant, name) or (only and not self._readers(task, order)):
                 continue
             done = DeletionReport(task=str(task), name=name, tenant=tenant, plan=order.plan or rule.plan)
             try:
@@ -147,9 +141,7 @@ class Sweeps:
             counts = {kind: getattr(done, kind) for kind in self.deleted}
             if any(counts.values()) and not done.plan:
                 self.deleted.update(counts)
-                log.info(
-                    "erased" if order.field else "deleted by a rule", task=done.task, tenant=tenant, **counts
-                )
+                log.info("erased" if order.field else "deleted by a rule", task=done.task, tenant=tenant, **counts)
             if any(counts.values()) or done.problem or order.task:
                 yield done
 
@@ -158,9 +150,7 @@ class Sweeps:
         ledgers = self._core.replicator.ledgers
         for slot in ledgers.keys() & slots:
             found = {row.batch: (row.tenant, row.name) for row in self._compactor.batches.outlines(slot)}
-            found |= {
-                batch: (one.tenant, one.name) for batch, one in ledgers[slot].batches.items() if one.parts
-            }
+            found |= {batch: (one.tenant, one.name) for batch, one in ledgers[slot].batches.items() if one.parts}
             yield from ((TaskId(slot, batch, 0), *owner) for batch, owner in found.items())
 
     def _readers(self, first: TaskId, order: Order, *, plain: bool = True) -> list[TaskReader]:
@@ -180,9 +170,7 @@ class Sweeps:
         if erasure.field or rule.dead_letters:
             for reader in self._readers(first, order, plain=bool(erasure.field)):
                 source = self._host.registry.find_source(reader.effective.spec.source["plugin"])
-                erasure = msgspec.structs.replace(
-                    erasure, counted_positions=(source or Source).counted_positions
-                )
+                erasure = msgspec.structs.replace(erasure, counted_positions=(source or Source).counted_positions)
                 await self._letters(reader, erasure, _since(rule.dead_letters), done)
                 if erasure.field and any(sink["plugin"] != "discard" for sink in reader.effective.spec.sink):
                     await self._records(reader, erasure, done)
@@ -210,9 +198,7 @@ class Sweeps:
             return
         runs, running = set(reader.facts.runs), reader.state()[0] == "running"
         if running or runs or reader.id.place in reader.entry.done:
-            count, problem = await self._sinks.erase(
-                reader.work, msgspec.structs.replace(erasure, task=str(reader.id))
-            )
+            count, problem = await self._sinks.erase(reader.work, msgspec.structs.replace(erasure, task=str(reader.id)))
             if erasure.values and (running or reader.facts.runs.keys() - runs):
                 _add_problem(
                     done,
@@ -221,9 +207,7 @@ class Sweeps:
             done.records += count
             _add_problem(done, problem)
 
-    async def _letters(
-        self, reader: TaskReader, erasure: Erasure, since_ms: int, done: DeletionReport
-    ) -> None:
+    async def _letters(self, reader: TaskReader, erasure: Erasure, since_ms: int, done: DeletionReport) -> None:
         """Erase matching dead letters, including those that were replayed and are no longer listed."""
         task, facts = reader.id, reader.facts
         letters = facts.letters().values()
@@ -239,11 +223,7 @@ class Sweeps:
     async def _tasks(self, first: TaskId, order: Order, since_ms: int, done: DeletionReport) -> None:
         slot, batch, _ = first
         ledger = self._core.replicator.ledger(slot)
-        end = (
-            batch_end(self._core, slot, batch)
-            if batch in ledger.batches
-            else self._compactor.find(slot, batch)
-        )
+        end = batch_end(self._core, slot, batch) if batch in ledger.batches else self._compactor.find(slot, batch)
         if end is None or not end.states or end.ended_ms >= since_ms:
             return
         places = [reader.id.place for reader in self._readers(first, order) if not reader.desired.deleted]

@@ -26,9 +26,7 @@ T = TypeVar("T")
 
 Lasts = Annotated[
     float,
-    Meta(
-        ge=1, le=365 * 86_400, description='Undo the change after this time: seconds, or text such as "10m".'
-    ),
+    Meta(ge=1, le=365 * 86_400, description='Undo the change after this time: seconds, or text such as "10m".'),
 ]
 
 
@@ -89,9 +87,7 @@ class SettingRoutes:
         return self._add_etag(SettingList(revision=self._settings.revision, settings=values, nodes=nodes))
 
     @get("/v1/config/history", role="viewer")
-    async def list_setting_revisions(
-        self, caller: Caller, key: str | None = None
-    ) -> Reply[list[SettingRevision]]:
+    async def list_setting_revisions(self, caller: Caller, key: str | None = None) -> Reply[list[SettingRevision]]:
         """List the last 100 revisions of the settings, the newest first.
 
         Args:
@@ -158,18 +154,14 @@ class SettingRoutes:
         for member in self._host.core.ownership.members.values():
             if member.state is not State.LEFT:
                 revision, digest = answers.get(member.id) or (None, None)
-                nodes.append(
-                    NodeRevision(name=member.meta.name, revision=revision, in_step=digest == own_digest)
-                )
+                nodes.append(NodeRevision(name=member.meta.name, revision=revision, in_step=digest == own_digest))
         return sorted(nodes, key=lambda node: node.name)
 
     @handles
     async def _report_revision(self, _: ReadAppliedRevision) -> tuple[int, str]:
         settings = self._settings
         settings.refresh()
-        stamps = sorted(
-            (key, each.stamp) for key, each in settings.current.items() if key not in settings.rejected
-        )
+        stamps = sorted((key, each.stamp) for key, each in settings.current.items() if key not in settings.rejected)
         return settings.revision, hashlib.blake2b(msgspec.msgpack.encode(stamps), digest_size=8).hexdigest()
 
     async def _check_on_other_nodes(self, changes: Mapping[str, Any]) -> None:

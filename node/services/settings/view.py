@@ -37,9 +37,7 @@ class SettingsView:
     def _value(self, key: str) -> SettingValue:
         setting = self._settings.declared.get(key) or self._settings.setting_of(key)
         default = _in_full(setting.default) if setting else None
-        shown = SettingValue(
-            key=key, value=default, default=default, about=setting.about if setting else UNKNOWN
-        )
+        shown = SettingValue(key=key, value=default, default=default, about=setting.about if setting else UNKNOWN)
         if revision := self._revision_of(key):
             shown.value, shown.revision = self._shown(key, revision.edits[key].value), revision.number
             shown.who, shown.at, shown.until = revision.who, instant(revision.at_ms), _until(revision)

@@ -216,9 +216,7 @@ async def _next_chunk(request: web.Request, left: float) -> bytes:
         async with asyncio.timeout(wait):
             return await request.content.readany()
     except TimeoutError:
-        late = (
-            f"nothing within {wait:.3g} s" if wait < left else f"not all of it within {BATCH_TIMEOUT:.3g} s"
-        )
+        late = f"nothing within {wait:.3g} s" if wait < left else f"not all of it within {BATCH_TIMEOUT:.3g} s"
         raise refuse(408, "slow-body", f"the body arrives too slowly: {late}") from None
 
 

@@ -160,9 +160,7 @@ class TaskControls:
     def __init__(self, replicas: Replicas, submits: TaskSubmits, lists: TaskLists) -> None:
         self._replicas, self._submits, self._lists = replicas, submits, lists
 
-    @post(
-        "/v1/tasks/{id}/{action:pause|resume|cancel}", name="{action}_task", body=Nothing, **_CHANGE_WITH_BODY
-    )
+    @post("/v1/tasks/{id}/{action:pause|resume|cancel}", name="{action}_task", body=Nothing, **_CHANGE_WITH_BODY)
     @post("/v1/tasks/{id}/{action:run}", name="run_task", body=RunBody, **_CHANGE_WITH_BODY)
     @post("/v1/tasks/{id}/{action:retry}", name="retry_task", body=RetryBody, **_CHANGE_WITH_BODY)
     async def control_task(self, change: Change, action: str) -> Reply[Task]:
@@ -184,18 +182,14 @@ class TaskControls:
         *,
         selection: QueryFilter,
         key: IdempotencyKey,
-        select_all: Annotated[
-            bool, Param("Select all tasks. Required if no filter is given.", "all")
-        ] = False,
+        select_all: Annotated[bool, Param("Select all tasks. Required if no filter is given.", "all")] = False,
     ) -> Reply[MatchCount]:
         """Apply `{action}` to all tasks that match the filter.
 
         Without a filter, `all=true` is required, so that a forgotten filter cannot stop everything.
         """
         if not (select_all or any(selection._replace(tenant=request.query.get("tenant")))):
-            raise bad_parameter(
-                "all", "no filter is given; all=true means all tasks", allowed=list(TaskFilter._fields)
-            )
+            raise bad_parameter("all", "no filter is given; all=true means all tasks", allowed=list(TaskFilter._fields))
         return await self._change_matching(request, action, selection, key)
 
     @post(
@@ -252,9 +246,7 @@ class TaskControls:
     @post("/v1/tasks/{id}/normal", **_CHANGE)
     async def mark_normal(self, change: Change, body: NormalBody) -> Reply[Task]:
         """Say that an unusual run was normal. Runs like it raise no alert."""
-        return await self._apply_change(
-            change, "unusual" if body.undo else "normal", ControlOptions(run=body.run)
-        )
+        return await self._apply_change(change, "unusual" if body.undo else "normal", ControlOptions(run=body.run))
 
     async def _apply_change(self, change: _Change, action: str, options: ControlOptions) -> Reply[Task]:
         """Have a replica change the task, and tell the audit log."""
@@ -353,9 +345,7 @@ class TaskChanger:
             case "run":
                 commands = _start_run(reader, options, run_key, self._registry)
             case "retry" if options.letters or options.codes or options.ids or options.dead_letters:
-                commands = [
-                    ReplayLetters(name_run("letters", reader, run_key), _choose_letters(reader, options))
-                ]
+                commands = [ReplayLetters(name_run("letters", reader, run_key), _choose_letters(reader, options))]
             case "retry":
                 commands = _retry_run(reader, options, run_key)
             case "patch":
@@ -373,9 +363,7 @@ class TaskChanger:
         return commands
 
 
-def _start_run(
-    reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry
-) -> list[Command]:
+def _start_run(reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry) -> list[Command]:
     if (state := reader.state()[0]) in ("running", "pending"):
         raise refuse(409, "running", f"the task is {state}; run it again when this run has ended")
     run = name_run("run", reader, run_key)
@@ -412,9 +400,7 @@ def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[st
     if options.letters:
         ids = {letter.id for letter in listed}
         letters = [
-            {"id": item["id"], "record": item.get("record")}
-            for item in options.letters
-            if item.get("id") in ids
+            {"id": item["id"], "record": item.get("record")} for item in options.letters if item.get("id") in ids
         ]
     else:
         codes, ids = set(options.codes or ()), set(options.ids or ())
@@ -534,9 +520,7 @@ def _start_over(reader: TaskReader, registry: Registry) -> ReplaceSpec:
 
 
 def _require_idle(reader: TaskReader) -> None:
-    if reader.work.run is not None or any(
-        run.started_at and run.state not in TERMINAL for run in reader.runs()
-    ):
+    if reader.work.run is not None or any(run.started_at and run.state not in TERMINAL for run in reader.runs()):
         raise refuse(409, "running", "the task is in the middle of a run; wait until the run has ended")
 
 
@@ -547,7 +531,5 @@ def _normalize_cursor(before: Any, cursor: Any) -> Any:
     old, new = ordering.to_sort_key(before), ordering.to_sort_key(cursor)
     if new is None or (old is not None and old[0] != new[0]):
         example = "" if old is None else f", such as {ordering.unwrap_cursor(before)!r}"
-        raise refuse(
-            409, "cursor", f"the cursor {cursor!r:.100} is not a value of the incremental field{example}"
-        )
+        raise refuse(409, "cursor", f"the cursor {cursor!r:.100} is not a value of the incremental field{example}")
     return ordering.from_sort_key(new) if new[0] == ordering.NUMBER else cursor

@@ -43,9 +43,7 @@ class TaskExports:
     async def read_export(self, request: web.Request, task: PathTask) -> web.StreamResponse:
         """Download the published rows as one file, in the format of the sink."""
         placement = await self._replicas.read_about(task, ReadPlacement, home_only=True)
-        return await stream_answer(
-            request, stream_export(self._registry, placement, self._fetch_piece), BYTES
-        )
+        return await stream_answer(request, stream_export(self._registry, placement, self._fetch_piece), BYTES)
 
     async def _fetch_piece(self, node: NodeId, call: ReadExportPiece) -> ExportPiece:
         try:
@@ -86,9 +84,7 @@ async def stream_export(
     sink = next((sink for sink in sinks if registry.locate_output(sink)), None)
     if sink is None or "://" in sink["path"]:
         where = "where the sink put it" if sink is None else f"at {sink['path']}"
-        raise refuse(
-            409, "not-a-file", f"no sink of this task writes files below a root; read its result {where}"
-        )
+        raise refuse(409, "not-a-file", f"no sink of this task writes files below a root; read its result {where}")
     if (output := registry.locate_output(sink)) and output.export_obstacle:
         raise refuse(409, "not-one-file", output.export_obstacle)
     node = next((node.id for node in placement.nodes if node.eligible), None)
@@ -97,8 +93,6 @@ async def stream_export(
     tenant = placement.task.tenant if placement.task.spec.get("isolated") else None
     piece = ExportPiece(b"", next=(0, 0))
     while piece.next is not None:
-        piece = await fetch_piece(
-            node, ReadExportPiece(sink["path"], sink["plugin"], piece.next, piece.seen, tenant)
-        )
+        piece = await fetch_piece(node, ReadExportPiece(sink["path"], sink["plugin"], piece.next, piece.seen, tenant))
         if piece.data:
             yield piece.data

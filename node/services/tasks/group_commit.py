@@ -69,9 +69,7 @@ class GroupCommit:
         group = self._open.get(terms)
         if group is None or len(group.specs) == MOST:
             key, specs = f"group-{uuid.uuid4().hex}", list[bytes]()
-            group = self._open[terms] = _Group(
-                key, specs, asyncio.create_task(self._close(terms, key, specs))
-            )
+            group = self._open[terms] = _Group(key, specs, asyncio.create_task(self._close(terms, key, specs)))
         place = len(group.specs)
         group.specs.append(spec)
         answer = await asyncio.shield(group.written)

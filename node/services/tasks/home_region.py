@@ -132,9 +132,7 @@ class HomeRegions:
         if name is not None:
             with contextlib.suppress(Refused):
                 if "." in name:
-                    for region in (
-                        await self._replicas.find_sink_tasks(name.partition(".")[0], tenant)
-                    ).values():
+                    for region in (await self._replicas.find_sink_tasks(name.partition(".")[0], tenant)).values():
                         return region
                 elif (task := await self._replicas.find_named(name, tenant)) is not None:
                     return task.region

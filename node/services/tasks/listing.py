@@ -61,13 +61,9 @@ SORT_VALUES: dict[str, Callable[[Task], Any]] = {
 """Sort key -> its value for a task. A minus before the key reverses the order."""
 SORT_ORDERS = [sign + key for key in SORT_VALUES for sign in ("", "-")]
 
-_States = Annotated[
-    str, Param(shape=Annotated[str, Meta(pattern="^({0})(,({0}))*$".format("|".join(TASK_STATES)))])
-]
+_States = Annotated[str, Param(shape=Annotated[str, Meta(pattern="^({0})(,({0}))*$".format("|".join(TASK_STATES)))])]
 _RunEnd = Annotated[str | None, Param(shape=Literal["succeeded", "partial", "failed", "cancelled"])]
-_SortOrder = Annotated[
-    str | None, Param(shape=Annotated[str, Meta(pattern=f"^-?({'|'.join(SORT_VALUES)})$")])
-]
+_SortOrder = Annotated[str | None, Param(shape=Annotated[str, Meta(pattern=f"^-?({'|'.join(SORT_VALUES)})$")])]
 PageCursor = Annotated[str | None, Param("`next` of the page before.")]
 
 
@@ -98,9 +94,7 @@ def _read_filter(
         last_run: How the last run has ended, as in `failed`. This finds scheduled tasks too.
 
     """
-    states = tuple(
-        word for text in request.query.getall("state", [state]) for word in text.split(",") if word
-    )
+    states = tuple(word for text in request.query.getall("state", [state]) for word in text.split(",") if word)
     _check_states("state", states, TASK_STATES)
     _check_states("last_run", [last_run] if last_run else [], sorted(TERMINAL))
     if name and len(name) > MAX_NAME_PATTERN:
@@ -114,9 +108,7 @@ QueryFilter = Annotated[TaskFilter, From(_read_filter)]
 def _check_states(parameter: str, states: Iterable[str], known: Sequence[str]) -> None:
     for state in states:
         if state not in known:
-            raise bad_parameter(
-                parameter, f"unknown state {state[:64]!r}", value=state[:64], allowed=list(known)
-            )
+            raise bad_parameter(parameter, f"unknown state {state[:64]!r}", value=state[:64], allowed=list(known))
 
 
 class TaskLists:
@@ -157,9 +149,7 @@ class TaskLists:
 
         Scheduled tasks whose last run failed count too. Retry all tasks of a group when its cause is removed.
         """
-        page = await self._fetch_sorted_page(
-            TaskFilter(("failed",), caller.tenant), "-updated", limit=MAX_FAILURES
-        )
+        page = await self._fetch_sorted_page(TaskFilter(("failed",), caller.tenant), "-updated", limit=MAX_FAILURES)
         by_cause: dict[str, list[Task]] = {}
         for task in page.items:
             by_cause.setdefault(common_part(_get_cause(task)), []).append(task)
@@ -178,9 +168,7 @@ class TaskLists:
         next_cursor = tasks[limit - 1].id if len(tasks) > limit else None
         return TaskPage(items=tasks[:limit], next=next_cursor, partial=bool(missing), missing=missing)
 
-    async def _fetch_sorted_page(
-        self, selection: TaskFilter, sort: str, *, limit: int, cursor: str = "0"
-    ) -> TaskPage:
+    async def _fetch_sorted_page(self, selection: TaskFilter, sort: str, *, limit: int, cursor: str = "0") -> TaskPage:
         """Fetch one page in this order. The cursor is the number of tasks before the page."""
         if not (cursor.isascii() and cursor.isdigit() and len(cursor) < 10):
             raise _refuse_cursor()
@@ -248,9 +236,7 @@ class SlotSearch:
 
     @handles
     async def list_by_id(self, call: ListTasks) -> list[Task]:
-        tasks, _ = await _take_tasks(
-            self._matching(call, call.after or (-1, "", -1)), call.limit + 1, math.inf
-        )
+        tasks, _ = await _take_tasks(self._matching(call, call.after or (-1, "", -1)), call.limit + 1, math.inf)
         return tasks
 
     @handles
@@ -268,9 +254,7 @@ class SlotSearch:
                 yield None
                 found, row = self.core.replicator.ledger(slot), outline
                 if row is None and batch not in found.batches:
-                    row = next(
-                        (one for one in self.compactor.batches.outlines(slot) if one.batch == batch), None
-                    )
+                    row = next((one for one in self.compactor.batches.outlines(slot) if one.batch == batch), None)
                     if row is None:
                         continue
                 about = row or found.batches[batch]
@@ -332,9 +316,7 @@ class SlotSearch:
         if not states.isdisjoint(("pending", "scheduled")):
             found |= left
         elif live or "running" in states:
-            leased = BitMap().union(
-                *[BitMap(group.leased) for group in self.core.table.bulk.get((slot, batch), ())]
-            )
+            leased = BitMap().union(*[BitMap(group.leased) for group in self.core.table.bulk.get((slot, batch), ())])
             found |= left & (leased | BitMap(index for index in left if (slot, batch, index) in live))
         for outcome in entry.outcomes:
             if outcome.group.state in states:
@@ -359,9 +341,7 @@ class SlotSearch:
         return found[:3]
 
 
-async def _take_tasks(
-    examined: Iterable[Task | None], max_tasks: int, max_examined: float
-) -> tuple[list[Task], bool]:
+async def _take_tasks(examined: Iterable[Task | None], max_tasks: int, max_examined: float) -> tuple[list[Task], bool]:
     """Take the matching tasks until a limit is reached. Return them, and whether a limit stopped the search."""
     tasks = []
     for count, task in enumerate(examined, 1):

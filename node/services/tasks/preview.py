@@ -43,16 +43,12 @@ class SubmitPlans:
         self._host, self._replicas, self._submits = host, replicas, submits
 
     @post("/v1/tasks/plan", problems=(404, 409, 422, 429, 503), **TASK_FILE)
-    async def plan_task(
-        self, request: web.Request, caller: Caller, *, force: Force = False
-    ) -> list[SubmitPlan]:
+    async def plan_task(self, request: web.Request, caller: Caller, *, force: Force = False) -> list[SubmitPlan]:
         """Say what a submit would do with this task, or with the task for each of its `sinks`. Nothing is changed.
 
         It is refused as a submit would be, except for a task that exists with another spec.
         """
-        specs = await self._submits.check_task_file(
-            decode_task(request, await read_body(request)), caller.tenant
-        )
+        specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)
         await self._submits.admit_tasks(specs)
         await self._check_name(specs[0])
         return [await self._plan(checked, force=force) for checked in specs]
@@ -138,18 +134,14 @@ class Trials:
         Returns at most 5 records of up to 100 fields, within 15 seconds. Each value is text of at most 200 characters.
         Queues are not read. It is refused as a submit would be, and with 422 if the source fails.
         """
-        specs = await self._submits.check_task_file(
-            decode_task(request, await read_body(request)), caller.tenant
-        )
+        specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)
         first, quotas = specs[0], self._host.quotas
         record_change(request, None, {"source": first.spec.source})
         await self._submits.admit_tasks(specs)
         quotas.reserve(first.tenant, 0)
         quotas.charge_rate(first.tenant, 1)
         try:
-            sample = await self._host.rpc.call(
-                self._node_for(first), RunTrial(first.data), timeout=2 * STUCK + 5
-            )
+            sample = await self._host.rpc.call(self._node_for(first), RunTrial(first.data), timeout=2 * STUCK + 5)
         except NoAnswer as silence:
             raise refuse(503, "unanswered", f"{silence}; try again") from None
         folders = self._submits.build_checker().plugins_for(first.spec).context.folders

@@ -172,9 +172,7 @@ class TaskReads:
         """List the failures of a task's shards, and its dead letters in groups."""
         return await self._replicas.read_about(task, ReadErrors)
 
-    @get(
-        "/v1/tasks/{id}/dead-letters", answers={200: DeadLetterPage}, answer_media=(JSON, NDJSON), **READ_TASK
-    )
+    @get("/v1/tasks/{id}/dead-letters", answers={200: DeadLetterPage}, answer_media=(JSON, NDJSON), **READ_TASK)
     async def read_dead_letters(
         self, request: web.Request, task: PathTask, limit: PageSize | None = None, cursor: PageCursor = None
     ) -> web.StreamResponse:
@@ -245,9 +243,7 @@ class TaskReads:
         letters = self._store.open_task(call.id).dead_letters()
         remaining = [letter for letter in letters if f"{letter.run}|{letter.id}" > (call.after or "")]
         page = remaining[: call.limit]
-        return DeadLetterPage(
-            items=page, next=f"{page[-1].run}|{page[-1].id}" if len(remaining) > call.limit else None
-        )
+        return DeadLetterPage(items=page, next=f"{page[-1].run}|{page[-1].id}" if len(remaining) > call.limit else None)
 
     @handles
     async def _answer_placement(self, call: ReadPlacement) -> TaskPlacement:

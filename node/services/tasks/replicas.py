@@ -131,9 +131,7 @@ class Replicas:
             detail = "this node is comparing its state with its peers; ask another one"
             raise refuse(503, "comparing", detail, retry_after=1.0)
 
-    async def read_about(
-        self, ref: TaskRef, build_call: Callable[[str], Call[R]], *, home_only: bool = False
-    ) -> R:
+    async def read_about(self, ref: TaskRef, build_call: Callable[[str], Call[R]], *, home_only: bool = False) -> R:
         """Find the task, and ask a replica about it. `build_call` gets the task's id."""
         task = await self.find_id(ref)
         return await self.read(task.slot, build_call(str(task)), home_only=home_only)
@@ -176,10 +174,7 @@ class Replicas:
         """Find the tasks that were made for the `sinks` of this one: name -> region. They share its slot."""
         slots = self._list_slots(task_digest(tenant, name))
         answers = await asyncio.gather(
-            *(
-                self.read(slot, ListTasks(slots=[slot], tenant=tenant, name=name, limit=MAX_SINKS))
-                for slot in slots
-            )
+            *(self.read(slot, ListTasks(slots=[slot], tenant=tenant, name=name, limit=MAX_SINKS)) for slot in slots)
         )
         regions = sorted((task.name or "", task.region) for tasks in answers for task in tasks)
         return {sink: region for sink, region in regions if sink.startswith(f"{name}.")}
@@ -191,9 +186,7 @@ class Replicas:
 
     async def _find_by_prefix(self, prefix: str, tenant: str | None) -> TaskId:
         if not any(prefix.startswith(f"{region}-") for region in self.routes.regions()):
-            raise refuse(
-                404, "not-found", f"there is no task {prefix!r}; give an id, the beginning of one, or a name"
-            )
+            raise refuse(404, "not-found", f"there is no task {prefix!r}; give an id, the beginning of one, or a name")
         by_node, _ = self.routes.by_node()
         call = FindIdsByPrefix(prefix, [slot for slots in by_node.values() for slot in slots], tenant)
         answers = await self._rpc.call_all(self._core.ownership.live(), call)

@@ -50,9 +50,7 @@ class TaskRoots:
         shared, fingerprint = self._health.roots.get(name, (True, ""))
         facts, live = self._core.steward.leasing.facts, self._core.ownership.live()
         return not shared and any(
-            told.roots.get(name, (False, ""))[1] != fingerprint
-            for node, told in facts.items()
-            if node in live
+            told.roots.get(name, (False, ""))[1] != fingerprint for node, told in facts.items() if node in live
         )
 
     def _names(self, spec: TaskSpec) -> set[str]:

@@ -50,9 +50,7 @@ class TaskStore:
 def require_disks(level: int, durability: int | None) -> int:
     """Return `level`, the number of disks that have a task. Raises Refused if it is 0, or less than `durability`."""
     if level == 0:
-        raise refuse(
-            507, "disk", "this node could not write its log; nothing was acknowledged", retry_after=5.0
-        )
+        raise refuse(507, "disk", "this node could not write its log; nothing was acknowledged", retry_after=5.0)
     if durability and level < durability:
         detail = (
             f"only {level} of {durability} disks have the task yet. It was accepted and runs. Repeat the request with "
@@ -66,6 +64,4 @@ def name_run(kind: str, reader: TaskReader, key: str) -> str:
     """Name a new run so that it sorts after all runs of the task that this node knows."""
     known = {*reader.facts.runs, *(request.run for request in reader.desired.requests)}
     revision = reader.desired.revision + 1
-    return user_facts.run_name(
-        kind, reader.entry.tenant, key, now_ms=wall_ms(), revision=revision, known=known
-    )
+    return user_facts.run_name(kind, reader.entry.tenant, key, now_ms=wall_ms(), revision=revision, known=known)

@@ -40,9 +40,7 @@ Durability = Annotated[
     Literal[1, 2] | None,
     Param("How many disks must hold the task before the answer (1 or 2). If too few do, the answer is 503."),
 ]
-Force = Annotated[
-    bool, Param("Collect everything again: a covered range, or an incremental task from its start.")
-]
+Force = Annotated[bool, Param("Collect everything again: a covered range, or an incremental task from its start.")]
 TASK_FILE: dict[str, Any] = {"role": "operator", "scope": "tenant", "body": TaskFile, "media": (JSON, TOML)}
 """The options of a route that takes a task file."""
 
@@ -145,9 +143,7 @@ class TaskSubmits:
     def build_checker(self, own_tenant: str | None = None) -> SpecChecker:
         """Build a checker for what this node and the mesh have now. `own_tenant`: that of the sender's token."""
         host = self._host
-        return SpecChecker(
-            host.registry, host.health.spec_context, tenants=host.quotas.tenants, own=own_tenant
-        )
+        return SpecChecker(host.registry, host.health.spec_context, tenants=host.quotas.tenants, own=own_tenant)
 
     async def check_task_file(self, task_file: Any, own_tenant: str | None = None) -> list[Checked]:
         """Check a decoded task file, and return its tasks. Raises Refused 422."""
@@ -202,25 +198,17 @@ class TaskSubmits:
             return self._build_result(key, answer, specs)
         key = key or uuid.uuid4().hex
         if specs[0].name is not None:
-            groups = [
-                group for spec in specs for group in self._place_groups(terms, key, [spec.data], spec.name)
-            ]
+            groups = [group for spec in specs for group in self._place_groups(terms, key, [spec.data], spec.name)]
         elif (member := member_of(key)) and (known := await self._find_member(terms, *member, canonical[0])):
             return self._build_result(key, known, specs)
         else:
             groups = self._place_groups(terms, key, canonical)
-        answer = await self._write_groups(
-            terms, key, groups, reserved=await self._reserve_quota(tenant, groups)
-        )
+        answer = await self._write_groups(terms, key, groups, reserved=await self._reserve_quota(tenant, groups))
         return self._build_result(key, answer, specs, [task for group in groups for task in group.ids])
 
-    def _place_groups(
-        self, terms: Terms, key: str, specs: list[bytes], name: str | None = None
-    ) -> list[Submission]:
+    def _place_groups(self, terms: Terms, key: str, specs: list[bytes], name: str | None = None) -> list[Submission]:
         slots = self._host.core.config.slots
-        return user_facts.group(
-            specs, tenant=terms.tenant, key=key, region=terms.region, name=name, slots=slots
-        )
+        return user_facts.group(specs, tenant=terms.tenant, key=key, region=terms.region, name=name, slots=slots)
 
     async def _write_groups(
         self, terms: Terms, key: str, groups: list[Submission], *, reserved: int, each: bool = False
@@ -305,15 +293,11 @@ class TaskCreator:
                     roots=call.roots,
                     slots=self._core.config.slots,
                 )
-                facts += user_facts.submit_facts(
-                    submission, origin, tenant=call.tenant, key=call.key, now_ms=wall_ms()
-                )
+                facts += user_facts.submit_facts(submission, origin, tenant=call.tenant, key=call.key, now_ms=wall_ms())
         if facts:
             level = await self._store.write_facts(slot, facts, durability=call.durability)
         else:
-            level = await self._count_disks(
-                slot, [group.ids[-1] for group in call.submissions], call.durability
-            )
+            level = await self._count_disks(slot, [group.ids[-1] for group in call.submissions], call.durability)
         for submission in new:
             entry = ledger.batches.get(submission.batch)
             if entry is not None and entry.content != submission.content:
@@ -376,9 +360,7 @@ class TaskCreator:
             raise _differs(submission, spec, submitted)
         if repeated and deleted:
             # The request was delayed: a node that was frozen still answers what it had received.
-            detail = (
-                f"task {submission.name}, created by this request (Idempotency-Key), has since been deleted"
-            )
+            detail = f"task {submission.name}, created by this request (Idempotency-Key), has since been deleted"
             raise refuse(409, "deleted", f"{detail}; to create it again, use another key")
         anew = spec.mode == "incremental" and not deleted and force
         if repeated or (not deleted and needs_no_run(spec, reader.state()[0], force=force)):

@@ -61,9 +61,7 @@ class Histories:
         """Export a task with its runs, cursor, coverage and dead letters, for another mesh."""
         task_id = await self._replicas.find_id(task)
         await self._replicas.read(task_id.slot, ReadTask(str(task_id)))  # refuses a deleted task
-        facts = await self._replicas.read(
-            task_id.slot, ReadTaskHistory(task_id.slot, task_id.batch), home_only=True
-        )
+        facts = await self._replicas.read(task_id.slot, ReadTaskHistory(task_id.slot, task_id.batch), home_only=True)
         return TaskHistory.from_bytes(str(task_id), facts)
 
     @post("/v1/imports", role="admin", body=ImportRequest, problems=(422,))
@@ -107,9 +105,7 @@ class Histories:
             raise ValueError(f"it lacks the tenant; run `collect tenant create {task.spec.tenant}` there")
         checked = self._submits.build_checker().check_line(task.raw)
         if checked.spec.isolated != task.spec.isolated:
-            raise ValueError(
-                "it isolates the tenant, and this task is not isolated; submit the task there instead"
-            )
+            raise ValueError("it isolates the tenant, and this task is not isolated; submit the task there instead")
         await self._submits.admit_tasks([checked])
 
     # ---- on a replica of the slot
@@ -133,9 +129,7 @@ class Histories:
                 "the task is stored in bulk with others; cancel it, and submit it to the other mesh",
             )
         if len(data := packed(list(history.ledger.facts()))) > MAX_HISTORY:
-            raise refuse(
-                409, "long-history", f"the history of the task has more than {MAX_HISTORY >> 20} MiB"
-            )
+            raise refuse(409, "long-history", f"the history of the task has more than {MAX_HISTORY >> 20} MiB")
         return data
 
     @handles
@@ -154,9 +148,7 @@ class Histories:
         """`deleted`: what this mesh remembers of the task. The task comes back with the runs of both histories."""
         history.for_every_writer()
         paused = [task.id.place for task in history.unfinished() if call.pause or task.desired.paused]
-        there = (
-            {fact.key for fact in deleted.ledger.facts() if fact.key[0] not in "rpq"} if deleted else set()
-        )
+        there = {fact.key for fact in deleted.ledger.facts() if fact.key[0] not in "rpq"} if deleted else set()
         if deleted is not None:
             task = history.task()
             cancelled_at, request = task.desired.cancelled_at, task.next_request()
@@ -167,9 +159,7 @@ class Histories:
         elif paused:
             self._add_command(history, paused, Pause())
         facts = history.rewritten(self._core.writer, origin=call.origin, roots=call.roots)
-        new = {
-            fact[1]: fact for fact in facts if fact[1] not in there and not (deleted and fact[1][0] == "b")
-        }
+        new = {fact[1]: fact for fact in facts if fact[1] not in there and not (deleted and fact[1][0] == "b")}
         # Facts may travel in several envelopes. Those that let the task run come last.
         return sorted(new.values(), key=lambda fact: "wb".find(fact[1][0]))
 

@@ -54,16 +54,12 @@ class TenantService(Service):
         """A rollback of the settings can remove a tenant and leave its tokens."""
         own = get_caller(request).tenant
         if own is not None and own not in self.host.quotas.tenants:
-            raise refuse(
-                403, "tenant", f"your token is for the tenant {own!r}, which does not exist on this node"
-            )
+            raise refuse(403, "tenant", f"your token is for the tenant {own!r}, which does not exist on this node")
 
     def _limits(self) -> Iterator[tuple[str, str, float]]:
         """Tenant, quota, limit."""
         for name, policy in self.host.quotas.tenants.items():
-            yield from (
-                (name, quota, limit) for quota in QUOTAS if (limit := getattr(policy, quota)) is not None
-            )
+            yield from ((name, quota, limit) for quota in QUOTAS if (limit := getattr(policy, quota)) is not None)
 
     async def metrics(self) -> Iterable[Metric]:
         fullest: dict[str, float] = {}

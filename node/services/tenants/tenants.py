@@ -35,9 +35,7 @@ class Tenants:
         """Raises Refused 404. The tenant `default` always exists."""
         found = self._host.quotas.tenants.get(name, TenantPolicy() if name == DEFAULT else None)
         if found is None:
-            raise refuse(
-                404, "not-found", f"there is no tenant {name[:64]!r}; `collect tenant list` names them"
-            )
+            raise refuse(404, "not-found", f"there is no tenant {name[:64]!r}; `collect tenant list` names them")
         return found
 
     @get("/v1/tenants", role="viewer", scope="tenant")
@@ -68,9 +66,7 @@ class Tenants:
         """
         table = await _read_policy_table(request)
         if tenant in self._host.quotas.tenants:
-            raise refuse(
-                409, "name-taken", f"the tenant {tenant} exists; `collect tenant set {tenant}` changes it"
-            )
+            raise refuse(409, "name-taken", f"the tenant {tenant} exists; `collect tenant set {tenant}` changes it")
         created = await self._store(tenant, table, caller.name)
         record_change(request, None, created.policy)
         return created
@@ -112,9 +108,7 @@ class Tenants:
 async def _read_policy_table(request: web.Request) -> dict[str, Any]:
     table = decode_json(await read_body(request) or b"{}")
     if not isinstance(table, dict):
-        raise invalid(
-            [ProblemItem(pointer="", message='expected a table, such as {"weight": 3}')], "the tenant"
-        )
+        raise invalid([ProblemItem(pointer="", message='expected a table, such as {"weight": 3}')], "the tenant")
     return table
 
 

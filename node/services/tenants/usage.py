@@ -146,9 +146,7 @@ class Usage:
         nodes = sorted(self.answers)
         uses, me = [self.answers[node].of(tenant) for node in nodes], nodes.index(self._table.me)
         turn = int(time.time() // TURN)
-        portion = divide_quota(quota, [use.running for use in uses], [use.waits for use in uses], turn=turn)[
-            me
-        ]
+        portion = divide_quota(quota, [use.running for use in uses], [use.waits for use in uses], turn=turn)[me]
         left = quota - sum(max(use.portion, use.running) for at, use in enumerate(uses) if at != me)
         self._allowed[tenant] = min(portion, self._portions.get(tenant, 0), left)
         self._portions[tenant] = portion

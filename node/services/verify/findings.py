@@ -19,9 +19,7 @@ AGAIN = {
 
 MAX_NAMED_TASKS = 5
 
-STAYS = (
-    "repair again before you stop this node: its memory has the data, but the file could not be replaced yet"
-)
+STAYS = "repair again before you stop this node: its memory has the data, but the file could not be replaced yet"
 
 
 DamagedRange = tuple[int, str, int, int]
@@ -113,15 +111,9 @@ def of_archive(node: str, file: str, slot: int, batch: str, why: str, *, mended:
     """Damage in a row of the archive, in the base of a slot (no batch), or in the whole file (slot -1)."""
     repaired, remedy = bool(mended), _suggest_repair(REMEDY, mended=mended)
     if slot < 0:
-        return Finding(
-            kind="archive", node=node, file=file, what=f"the file is damaged ({why})", remedy=REMEDY
-        )
+        return Finding(kind="archive", node=node, file=file, what=f"the file is damaged ({why})", remedy=REMEDY)
     where = shown(slot, LOCAL)
-    what = (
-        f"the tasks of batch {where}-{batch} cannot be read"
-        if batch
-        else "the base of the slot cannot be read"
-    )
+    what = f"the tasks of batch {where}-{batch} cannot be read" if batch else "the base of the slot cannot be read"
     return Finding(
         kind="archive",
         node=node,
@@ -174,9 +166,7 @@ def of_folder(task: TaskOutputs, node: str, answer: FolderReport) -> list[Findin
             found.append(Finding(kind="records", node=node, task=task["id"], what=what, remedy=again))
     if task["gaps"]:
         what = f"has ended and lacks {_ranges(task['gaps'])} of {task['field']}"
-        found.append(
-            Finding(kind="coverage", task=task["id"], what=what, remedy="submit it again: gaps are collected")
-        )
+        found.append(Finding(kind="coverage", task=task["id"], what=what, remedy="submit it again: gaps are collected"))
     return found
 
 
@@ -212,9 +202,7 @@ def unequal(views: Mapping[str, Mapping[int, View]], replicas: Callable[[int], S
     """The slots whose content differs among the replicas that answered."""
     slots = {slot for held in views.values() for slot in held}
     return sorted(
-        slot
-        for slot in slots
-        if len({views[node].get(slot, NOTHING) for node in replicas(slot) if node in views}) > 1
+        slot for slot in slots if len({views[node].get(slot, NOTHING) for node in replicas(slot) if node in views}) > 1
     )
 
 

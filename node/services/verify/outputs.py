@@ -78,9 +78,7 @@ class FolderCheck:
             )
         except (Permanent, OutsideRoot) as error:
             problems = [("unchecked", "", str(error))]
-            return FolderReport(
-                folder=call.path, runs={}, parts=0, bytes=0, problems=problems, repaired=False
-            )
+            return FolderReport(folder=call.path, runs={}, parts=0, bytes=0, problems=problems, repaired=False)
 
 
 PAGE = 100
@@ -110,10 +108,7 @@ class Answers:
     @handles
     async def _read_heads(self, call: ReadHeads) -> dict[int, dict[str, int]]:
         ledgers = self._core.replicator.ledgers
-        return {
-            slot: dict[str, int](ledgers[slot].heads.items()) if slot in ledgers else {}
-            for slot in call.slots
-        }
+        return {slot: dict[str, int](ledgers[slot].heads.items()) if slot in ledgers else {} for slot in call.slots}
 
     @handles
     async def list_outputs(self, call: ListOutputs) -> OutputPage:
@@ -127,9 +122,7 @@ class Answers:
                     seen += 1
                     if seen % TURN == 0:
                         await asyncio.sleep(0)
-                    if (ledger.slot, name, place) <= after or (
-                        reader := self._read(ledger, name, place, spec)
-                    ) is None:
+                    if (ledger.slot, name, place) <= after or (reader := self._read(ledger, name, place, spec)) is None:
                         continue
                     for kind in _list_skipped_sinks(self._registry, reader):
                         skipped.setdefault(kind, []).append(reader.entry.name or str(reader.id))
@@ -144,9 +137,7 @@ class Answers:
         compactor = self._driver.compactor
         for slot in sorted(slots):
             alive = self._core.replicator.ledgers.get(slot)
-            names = (
-                {name for name, entry in alive.batches.items() if entry.parts} if alive is not None else set()
-            )
+            names = {name for name, entry in alive.batches.items() if entry.parts} if alive is not None else set()
             for name in sorted(names.union(compactor.batches.archive.names(slot))):
                 if (slot, name) < after[:2]:
                     continue
@@ -173,9 +164,7 @@ class Answers:
     def _task(self, reader: TaskReader) -> TaskOutputs | None:
         spec, state, registry = reader.effective.spec, reader.state()[0], self._registry
         sinks = {
-            folder: sink["plugin"]
-            for sink in spec.sink
-            if (folder := _find_folder(registry, sink, spec)) is not None
+            folder: sink["plugin"] for sink in spec.sink if (folder := _find_folder(registry, sink, spec)) is not None
         }
         if not sinks or state in ACTIVE:
             return None

@@ -73,9 +73,7 @@ class Verify(Service):
         self._verifier = Verifier(host.core, host.driver, host.registry, host.roots, mirrors)
         self.calls = self._verifier.calls
 
-    @post(
-        "/v1/verify", name="verify", role="operator", answers={200: list[VerifyLine]}, answer_media=(NDJSON,)
-    )
+    @post("/v1/verify", name="verify", role="operator", answers={200: list[VerifyLine]}, answer_media=(NDJSON,))
     async def verify_mesh(
         self, request: web.Request, *, repair: bool = False, deep: bool = False
     ) -> web.StreamResponse:
@@ -170,9 +168,7 @@ class _Verification:
         for node in self._list_unreachable():
             member = self._core.ownership.members.get(node)
             name = member.meta.name if member else node
-            what = (
-                f"node {name} is down or cannot be reached, so its log, archive and replicas were not checked"
-            )
+            what = f"node {name} is down or cannot be reached, so its log, archive and replicas were not checked"
             yield VerifyLine(stage="logs", finding=Finding(kind="unchecked", node=node, what=what))
         for done, node in enumerate(nodes):
             try:
@@ -268,9 +264,7 @@ class _Verification:
             yield VerifyLine(stage="batches", done=done, total=len(pieces))
         for _ in range(ROUNDS if gone else 0):  # allow time for data in transit
             await asyncio.sleep(PAUSE)
-            again = [
-                await self._gone(range(slot, slot + 1)) for slot in sorted({slot for slot, _, _ in gone})
-            ]
+            again = [await self._gone(range(slot, slot + 1)) for slot in sorted({slot for slot, _, _ in gone})]
             gone = {at: other for at, other in gone.items() if any(at in found for found in again)}
             if not gone:
                 break

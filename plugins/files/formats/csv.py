@@ -68,9 +68,7 @@ class CsvSource(FileSource):
             aims = targets(first, last, wanted)
             signs = (self.options.quotechar.encode(), self.options.escape.encode())
             parsed = _contains(unit, [sign for sign in signs if sign])
-            return cuts(
-                first, _parsed_cuts(reader, aims) if parsed else line_cuts(unit, aims, reader.line_end), last
-            )
+            return cuts(first, _parsed_cuts(reader, aims) if parsed else line_cuts(unit, aims, reader.line_end), last)
         finally:
             reader.close()
 
@@ -123,9 +121,7 @@ class CsvSinkOptions(FileSinkOptions, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
         if len(self.delimiter) != 1 or self.delimiter in '\r\n"':
-            raise InvalidOption(
-                "delimiter", "is not one character", allowed="one character, not a quote or line end"
-            )
+            raise InvalidOption("delimiter", "is not one character", allowed="one character, not a quote or line end")
         if len(set(self.columns)) < len(self.columns):
             raise InvalidOption("columns", "contain a name twice", remedy="give each column its own name")
 
@@ -175,8 +171,7 @@ class CsvSink(FileSink):
             with self._store.open(name) as part, io.TextIOWrapper(part, "utf-8", newline="") as text:
                 rows = csv.DictReader(text, delimiter=self.options.delimiter, restval=self.options.null)
                 while some := [
-                    [row.get(column, self.options.null) for column in columns]
-                    for row in itertools.islice(rows, 2000)
+                    [row.get(column, self.options.null) for column in columns] for row in itertools.islice(rows, 2000)
                 ]:
                     file.write(self._lines(some))
 
@@ -216,9 +211,7 @@ class CsvSink(FileSink):
 
     def _written(self, rows: Sequence[Sequence[Any]], quoting: Literal[0, 1]) -> str:
         text = io.StringIO()
-        csv.writer(text, delimiter=self.options.delimiter, lineterminator="\n", quoting=quoting).writerows(
-            rows
-        )
+        csv.writer(text, delimiter=self.options.delimiter, lineterminator="\n", quoting=quoting).writerows(rows)
         return text.getvalue()
 
     def _refusal(self, record: Record) -> RecordError:

@@ -41,9 +41,7 @@ class CsvOptions(FileOptions, kw_only=True):
         str,
         about("One or more characters between two fields. By default detected from the first lines.", ";"),
     ] = ""
-    quotechar: Annotated[str, about('The character around a quoted field. `""` turns quoting off.', "'")] = (
-        '"'
-    )
+    quotechar: Annotated[str, about('The character around a quoted field. `""` turns quoting off.', "'")] = '"'
     escape: Annotated[
         str, about("A character that makes the next one literal, as in files from MySQL and Spark.", "\\")
     ] = ""
@@ -144,8 +142,7 @@ class Dialect:
     def restore(self, row: list[str]) -> list[str]:
         """A row from the reader as it is in the file, except for nulls."""
         return [
-            value if value in self.nulls else value.replace(DELIMITER, self.written).replace(NULL, "")
-            for value in row
+            value if value in self.nulls else value.replace(DELIMITER, self.written).replace(NULL, "") for value in row
         ]
 
 

@@ -209,9 +209,7 @@ class CsvReader(Reader):
     def _cast(self, name: str, sample: Sequence[Sequence[str]]) -> Cast:
         kind = self._options.types[name]
         values = self._values(name, sample)
-        return cast(
-            kind, layout_of(name, DOMAINS.get(kind, ordering.STRING), lambda _: values, self._options.formats)
-        )
+        return cast(kind, layout_of(name, DOMAINS.get(kind, ordering.STRING), lambda _: values, self._options.formats))
 
     def _seek(self, segment: Segment) -> None:
         """Go to the start of a segment of a plain file. Raises Permanent if the file has changed since the run was
@@ -347,9 +345,7 @@ class CsvReader(Reader):
             return True
         if self._reports:
             raw = dict(zip(self.columns, map(_readable, row), strict=False))
-            reason = (
-                f"{self._where()}: not {self._encoding} text; if the file comes from Windows, set encoding"
-            )
+            reason = f"{self._where()}: not {self._encoding} text; if the file comes from Windows, set encoding"
             chunk.rejected.append(Rejected(raw=raw, reason=reason, code="encoding"))
         return False
 

@@ -152,9 +152,7 @@ class Document:
 
     def _damaged(self, reason: str, at: int | None = None) -> Permanent:
         place = self.offset if at is None else self._behind + at
-        return Permanent(
-            f"{self._name}, character {place}: this is not JSON: {reason}", code="source-damaged"
-        )
+        return Permanent(f"{self._name}, character {place}: this is not JSON: {reason}", code="source-damaged")
 
 
 def elements(document: Document, path: Sequence[str], name: str) -> Iterator[list[Any]]:
@@ -215,9 +213,7 @@ class JsonReader(Reader):
                 self.selection = choose(self._sample)
             self._document, self._source = self._open(self._life)
             self._ready: list[Any] = []
-            while self.position < (segment.start or 0) and (
-                found := self._pull((segment.start or 0) - self.position)
-            ):
+            while self.position < (segment.start or 0) and (found := self._pull((segment.start or 0) - self.position)):
                 self.position += len(found)
         except BaseException:
             self.close()

@@ -77,9 +77,7 @@ class ParquetReader(Reader):
                 self._open(stream)
             total = sum(group.num_rows for group in self.groups)
             if self._file.metadata.num_rows > total:
-                raise self._damaged(
-                    f"its footer counts {self._file.metadata.num_rows} rows, but it has {total}"
-                )
+                raise self._damaged(f"its footer counts {self._file.metadata.num_rows} rows, but it has {total}")
             self._end = total if segment.end is None else segment.end
             if choose is not None:
                 self.selection = choose(self._sample)
@@ -130,9 +128,7 @@ class ParquetReader(Reader):
                     yield rest
                 at += batch.num_rows
             if at != first:
-                raise self._damaged(
-                    f"row group {number} does not have the {group.num_rows} rows that it declares"
-                )
+                raise self._damaged(f"row group {number} does not have the {group.num_rows} rows that it declares")
 
     def _read_group(self, number: int) -> "Iterator[pa.RecordBatch]":
         """The rows of a row group. The second reading of the INT96 columns follows the columns of the file."""
@@ -478,9 +474,7 @@ class ParquetSink(FileSink):
             rows: dict[str, list[int]] = {}
             for number, folder in enumerate(itertools.chain.from_iterable(folders for _, folders in mixed)):
                 rows.setdefault(folder, []).append(number)
-            whole = pa.concat_tables(
-                [_with_columns(table, self._schema) for table, _ in mixed]
-            ).combine_chunks()
+            whole = pa.concat_tables([_with_columns(table, self._schema) for table, _ in mixed]).combine_chunks()
             for folder, numbers in rows.items():
                 super()._add({folder: (whole.take(pa.array(numbers)), len(numbers))})
 
@@ -503,15 +497,11 @@ class ParquetSink(FileSink):
 
         found = 0
         with contextlib.ExitStack() as life:
-            file = pq.ParquetFile(
-                life.enter_context(pa.PythonFile(self._store.open(name), "r")), pre_buffer=False
-            )
+            file = pq.ParquetFile(life.enter_context(pa.PythonFile(self._store.open(name), "r")), pre_buffer=False)
             if erasure.field not in file.schema_arrow.names:
                 return 0
             if rest is not None:
-                writer = life.enter_context(
-                    pq.ParquetWriter(_Output(rest), file.schema_arrow, compression="zstd")
-                )
+                writer = life.enter_context(pq.ParquetWriter(_Output(rest), file.schema_arrow, compression="zstd"))
             for number in range(file.num_row_groups):
                 table = file.read_row_group(number, columns=[erasure.field] if rest is None else None)
                 kept = [not erasure.matches_value(value) for value in table[erasure.field].to_pylist()]
@@ -575,9 +565,7 @@ def _with_columns(table: "pa.Table", schema: "pa.Schema") -> "pa.Table":
     if table.schema is schema:
         return table
     columns = [
-        table[field.name].cast(field.type)
-        if field.name in table.column_names
-        else pa.nulls(table.num_rows, field.type)
+        table[field.name].cast(field.type) if field.name in table.column_names else pa.nulls(table.num_rows, field.type)
         for field in schema
     ]
     return pa.Table.from_arrays(columns, schema=schema)

@@ -107,9 +107,7 @@ def _format_times(column: pa.Array) -> list[Any]:
         text = pc.binary_join_element_wise(text, zone, "")
     else:
         text = pc.cast(column, pa.string())
-    if not pc.any(
-        pc.starts_with(text, "<")
-    ).as_py():  # Arrow prints "<value out of range>" after the year 32767
+    if not pc.any(pc.starts_with(text, "<")).as_py():  # Arrow prints "<value out of range>" after the year 32767
         return list(text.to_pylist())
     if pa.types.is_time(kind):
         raise ValueError("a time of day is not between 00:00 and 24:00")

@@ -27,18 +27,14 @@ class LinesOptions(FileOptions, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
         if not is_text(self.encoding):
-            raise InvalidOption(
-                "encoding", "is not known", allowed='the name of an encoding, such as "latin-1"'
-            )
+            raise InvalidOption("encoding", "is not known", allowed='the name of an encoding, such as "latin-1"')
         try:
             # Do not compile it: this runs in the node, and each wide character class takes milliseconds.
             groups = _parser.parse(self.pattern).state.groupdict
         except (re.error, OverflowError, RecursionError) as error:
             raise InvalidOption("pattern", f"is not a regular expression: {error}") from None
         if self.pattern and not groups:
-            raise InvalidOption(
-                "pattern", "has no named group", remedy="name the parts, as in (?P<ip>[0-9.]+)"
-            )
+            raise InvalidOption("pattern", "has no named group", remedy="name the parts, as in (?P<ip>[0-9.]+)")
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
@@ -55,13 +51,7 @@ class TextReader(LineReader):
     def _records(self, text: bytes, lines: int, chunk: Chunk) -> list[Record]:  # noqa: ARG002 -- for others
         raw, field = lines_of(text, self.line_end), self.options.field
         try:
-            found = [
-                *(
-                    map(bytes.decode, raw)
-                    if self.encoding == "utf-8"
-                    else map(str, raw, repeat(self.encoding))
-                )
-            ]
+            found = [*(map(bytes.decode, raw) if self.encoding == "utf-8" else map(str, raw, repeat(self.encoding)))]
         except UnicodeDecodeError:
             found = [line for one in raw if (line := self._decoded(one, chunk)) is not None]
         filled = filterfalse(str.isspace, found)

@@ -184,9 +184,7 @@ class Piece:
 
     __slots__ = ("behind", "block", "broken", "direct", "known", "lines", "text")
 
-    def __init__(
-        self, block: bytes, text: str, behind: int, *, broken: bool = False, direct: bool = True
-    ) -> None:
+    def __init__(self, block: bytes, text: str, behind: int, *, broken: bool = False, direct: bool = True) -> None:
         self.block, self.text, self.behind, self.broken, self.direct = block, text, behind, broken, direct
         self.known = (0, 0)
         self.lines = io.StringIO(text, newline="\n")
@@ -308,9 +306,7 @@ class Text:
             text = text.replace("\r", "\n")
         behind, self._behind = self._behind, self._behind + len(block)
         direct = self._change is None and block.isascii()
-        return Piece(
-            block, text if self._change is None else self._change(text), behind, broken=broken, direct=direct
-        )
+        return Piece(block, text if self._change is None else self._change(text), behind, broken=broken, direct=direct)
 
 
 def _keeps_length(encoding: str) -> bool:

@@ -30,9 +30,7 @@ class Unread(NamedTuple):
     notes: dict[str, Any]
 
 
-def unread(
-    found: Sequence[Unit], notes: Mapping[str, Any], end_of: Callable[[Unit], int], behind: Behind
-) -> Unread:
+def unread(found: Sequence[Unit], notes: Mapping[str, Any], end_of: Callable[[Unit], int], behind: Behind) -> Unread:
     """`end_of`: where the records of a plain file end."""
     result = Unread([], [], {})
     noted = {unit.id: name for unit in found if (name := _noted(unit, notes))}

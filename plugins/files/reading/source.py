@@ -380,9 +380,7 @@ class FileSource(Source):
         while found := await self._do(next, segments, None):
             number, segment = found
             reader = await self._do(self._open_segment, segment, self._choose(context), field, flags)
-            reader.structs = (
-                context.accepts_structs and reader.selection is None and not self.options.file_field
-            )
+            reader.structs = context.accepts_structs and reader.selection is None and not self.options.file_field
             try:
                 while (chunk := await self._do(reader.take, most, context.batch_bytes)).scanned:
                     end = [number, reader.position] if bundle else reader.position
@@ -438,9 +436,7 @@ class FileSource(Source):
         if request.range is None and request.since is None:
             return None
         reports = request.range is None or "r" in flags
-        return lambda sample: selection_of(
-            context, sample, self.options.formats, reports=reports, new="n" in flags
-        )
+        return lambda sample: selection_of(context, sample, self.options.formats, reports=reports, new="n" in flags)
 
     def _batch(self, chunk: Chunk, start: Any, end: Any, label: str, selection: Selection | None) -> Batch:
         high = selection.high(chunk.records) if selection is not None else None
@@ -514,9 +510,7 @@ class FileSource(Source):
         groups: list[list[Segment]] = []
         for large, neighbours in itertools.groupby(segments, lambda segment: 2 * segment.size > size):
             some = list(neighbours)
-            groups += (
-                ([part] for one in some for part in self._parts(one, size)) if large else bundles(some, size)
-            )
+            groups += ([part] for one in some for part in self._parts(one, size)) if large else bundles(some, size)
         return [
             shard(number, group, flags=flags + self._column_flags, covers=covers, mean=size)
             for number, group in enumerate(groups, first)
@@ -534,9 +528,7 @@ class FileSource(Source):
         for start, end in itertools.pairwise(self._cuts(segment, wanted)):
             yield fixed(unit, start, end)
 
-    def _slices(
-        self, field: str, slices: list[tuple[Any, Any]], found: list[Unit], size: float
-    ) -> list[ShardPlan]:
+    def _slices(self, field: str, slices: list[tuple[Any, Any]], found: list[Unit], size: float) -> list[ShardPlan]:
         whole = [self._whole(unit) for unit in found]
         parts = [whole] * len(slices)
         if len(slices) >= MIN_SLICES_TO_SCAN:

@@ -33,9 +33,7 @@ _STATUS = re.compile(r"status code: (?P<status>\d+)")
 class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """How to reach the bucket, if `path` has the form `s3://bucket/folder`."""
 
-    endpoint: Annotated[
-        str, about("The URL of the store, if it is not Amazon's.", "https://s3.example.org")
-    ] = ""
+    endpoint: Annotated[str, about("The URL of the store, if it is not Amazon's.", "https://s3.example.org")] = ""
     region: Annotated[str, about("The region of the bucket.", "eu-central-1")] = _REGION
     access_key: Annotated[
         MaybeSecret, about("The id of the access key. Without one the bucket must be public.", "AKIA0123")
@@ -44,14 +42,10 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"[\w-]*", self.region, re.ASCII):
-            raise InvalidOption(
-                "region", "is not the name of a region", allowed="a name such as eu-central-1"
-            )
+            raise InvalidOption("region", "is not the name of a region", allowed="a name such as eu-central-1")
         parts = check_url("endpoint", self.url, ("http", "https"), "https://s3.example.org")
         if parts.query or parts.fragment or parts.username:
-            raise InvalidOption(
-                "endpoint", "must be a URL like https://s3.example.org, without a user or a query"
-            )
+            raise InvalidOption("endpoint", "must be a URL like https://s3.example.org, without a user or a query")
         if bool(self.access_key) != bool(self.secret_key):
             missing = "secret_key" if self.access_key else "access_key"
             raise InvalidOption(missing, "is missing; a key has two parts")
@@ -134,9 +128,7 @@ class Bucket:
 
         def read(start: int, end: int) -> bytes:
             with self.errors():
-                found = self.store.get(
-                    meta["path"], options={"range": (start, end), "if_match": meta["e_tag"]}
-                )
+                found = self.store.get(meta["path"], options={"range": (start, end), "if_match": meta["e_tag"]})
                 return bytes(found.bytes())
 
         return ranged(meta["size"], read)
@@ -152,9 +144,7 @@ class Bucket:
             raise
         except (BaseError, FileNotFoundError) as error:
             text, _, details = str(error).partition("Debug source")
-            problem = certificate_error(
-                f"bucket {self.name!r} at {self._options.url}", details
-            ) or self._problem(text)
+            problem = certificate_error(f"bucket {self.name!r} at {self._options.url}", details) or self._problem(text)
             if problem is None:
                 raise
             raise problem from None
@@ -166,9 +156,7 @@ class Bucket:
         status = match["status"] if match else ""
         code, message = (answer["code"], answer["message"].strip()) if answer else ("", "")
         if code == "NoSuchBucket":
-            return Permanent(
-                f"{where}: there is no such bucket; check its name and the endpoint", code="bucket"
-            )
+            return Permanent(f"{where}: there is no such bucket; check its name and the endpoint", code="bucket")
         if code in _ELSEWHERE or "configured region" in text:
             region = f"the bucket is not in the region {self._options.region!r}"
             return Permanent(f"{where}: {region}; set the region in the table s3", code="bucket")
@@ -181,11 +169,7 @@ class Bucket:
         if status and status != "404":
             said = f"{where}: the store answers {status} {message}".rstrip()
             return (Retryable if status >= "500" else Permanent)(said, code="store")
-        return (
-            None
-            if status
-            else Retryable(f"{where}: cannot be reached; check the endpoint", code="unreachable")
-        )
+        return None if status else Retryable(f"{where}: cannot be reached; check the endpoint", code="unreachable")
 
 
 class BucketFiles:
@@ -214,11 +198,7 @@ class BucketFiles:
             pages = self._bucket.store.list(self._fixed, chunk_size=1000)
             metas = [meta for page in pages for meta in page]
         exact = [meta for meta in metas if meta["path"] == self._pattern]
-        return [
-            self._file(meta)
-            for meta in exact or metas
-            if exact or matches_pattern(meta["path"], self._pattern)
-        ]
+        return [self._file(meta) for meta in exact or metas if exact or matches_pattern(meta["path"], self._pattern)]
 
     def file(self, name: str) -> File | None:
         path = name.removeprefix(f"{SCHEME}{self._bucket.name}/")

@@ -264,9 +264,7 @@ def units_of(file: File, packing: Packing) -> list[Unit]:
             ]
         plain = codec == "none" and not (packing.counted or file.whole or wide(packing.encoding, first))
         # packed files end with a checksum of their content
-        checksum = (
-            0 if plain or file.version or file.whole else zlib.crc32(_bytes(file, max(file.size - 64, 0), 64))
-        )
+        checksum = 0 if plain or file.version or file.whole else zlib.crc32(_bytes(file, max(file.size - 64, 0), 64))
     except Unsupported as error:
         raise Permanent(f"{file.name}: {error}; {error.remedy}", code="compression") from None
     except (OSError, *CORRUPT) as error:
@@ -296,11 +294,7 @@ def _chosen(members: Sequence[zipfile.ZipInfo], packing: Packing, name: str) -> 
                 code="source-missing",
             )
         return found
-    own = (
-        [member for member in found if member.filename.lower().endswith(packing.suffixes)]
-        if packing.suffixes
-        else []
-    )
+    own = [member for member in found if member.filename.lower().endswith(packing.suffixes)] if packing.suffixes else []
     if len(found) > 1 and not own and len({PurePosixPath(one).suffix for one in names}) > 1:
         raise Permanent(
             f"{name}: it is not clear which members are meant; it has {', '.join(names[:10])}; name them in the "
@@ -387,6 +381,4 @@ def failure(name: str, error: BaseException) -> CollectError:
         return Permanent(f"{name}: cannot be read ({error.strerror})", code="source-unreadable")
     if isinstance(error, OSError) and error.errno is not None:
         return Retryable(f"{name}: reading failed ({error.strerror})", code="source-unreadable")
-    return Permanent(
-        f"{name}: the content is damaged or not in the expected format ({error})", code="source-damaged"
-    )
+    return Permanent(f"{name}: the content is damaged or not in the expected format ({error})", code="source-damaged")

@@ -36,9 +36,7 @@ def disk_errors(where: str) -> Iterator[None]:
         if error.errno in _FULL:
             raise Retryable(f"{where}: the disk is full; free some space", code="disk-full") from error
         if error.errno in _REFUSED:
-            raise Permanent(
-                f"{where}: cannot be written ({error.strerror})", code="sink-unwritable"
-            ) from error
+            raise Permanent(f"{where}: cannot be written ({error.strerror})", code="sink-unwritable") from error
         raise Retryable(f"{where}: writing failed ({error.strerror})", code="sink-io") from error
 
 
@@ -134,9 +132,7 @@ class FolderStore:
         folder, last = self._at(name)
         made = _aside(folder, data, self._mode)
         try:
-            os.link(
-                made, last, src_dir_fd=folder.descriptor, dst_dir_fd=folder.descriptor, follow_symlinks=False
-            )
+            os.link(made, last, src_dir_fd=folder.descriptor, dst_dir_fd=folder.descriptor, follow_symlinks=False)
             won = True
         except FileExistsError:
             # a network file system may report a failure although the link was made
@@ -207,9 +203,7 @@ class FolderStore:
                     outer, inner = self._at(above)
                     os.rmdir(inner, dir_fd=outer.descriptor)
                     # The name of an outer partition is a value too, which may have been erased.
-                    above = (
-                        above.rpartition("/")[0] if "=" in inner and not above.startswith("_commits/") else ""
-                    )
+                    above = above.rpartition("/")[0] if "=" in inner and not above.startswith("_commits/") else ""
 
     def remove_folder(self, folder: str) -> None:
         for name in self.folders(folder):

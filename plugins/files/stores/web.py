@@ -91,9 +91,7 @@ class WebFile:
     async def _part(self, start: int, end: int, version: str) -> bytes:
         async with self._get({"Range": f"bytes={start}-{end - 1}"}) as answer:
             if answer.status != 206 or _version(answer) != version:
-                raise Permanent(
-                    f"{self._name}: the file has changed; submit the task again", code="source-changed"
-                )
+                raise Permanent(f"{self._name}: the file has changed; submit the task again", code="source-changed")
             return b"".join(
                 [block async for block in self._read_blocks(answer, end - start, "more than was asked for")]
             )
@@ -124,9 +122,7 @@ class WebFile:
                 file.write(block)
         file.flush()
 
-    async def _read_blocks(
-        self, answer: "aiohttp.ClientResponse", limit: int, excess: str
-    ) -> AsyncIterator[bytes]:
+    async def _read_blocks(self, answer: "aiohttp.ClientResponse", limit: int, excess: str) -> AsyncIterator[bytes]:
         """Yield the body, counted after decompression. `excess`: what the server sends beyond `limit`."""
         size, previous = 0, b""
         async for block in answer.content.iter_chunked(BLOCK):
@@ -175,9 +171,7 @@ class WebFile:
                 return answer
             answer.release()
             url = resolve_redirect(url, answer.headers["Location"])
-        raise Permanent(
-            f"{self._name}: more than {MOST_REDIRECTS} redirects; check the URL", code="redirects"
-        )
+        raise Permanent(f"{self._name}: more than {MOST_REDIRECTS} redirects; check the URL", code="redirects")
 
     def _refused(self, status: int, reason: str) -> CollectError:
         said = f"{self._name}: the server answers {status} {reason}".rstrip()

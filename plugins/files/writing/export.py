@@ -57,9 +57,7 @@ def read_piece(
         if index >= len(files):
             return ExportPiece(b"", None)
         if at == (0, 0) and (lost := next((name for name in files if not store.has(name)), None)):
-            raise _CannotExport(
-                f"{path}/{lost} is missing; `collect verify` says what to do about it", code="missing"
-            )
+            raise _CannotExport(f"{path}/{lost} is missing; `collect verify` says what to do about it", code="missing")
         if has_header and not offset:
             offset = _skip_header(store, files, index)
         with store.open(files[index]) as file:
@@ -85,9 +83,7 @@ def _load_parts(store: Store, folder: str) -> _PartList:
             cached = _cache.pop(folder, None)
             parts = cached[1] if cached is not None and cached[0] == version else _parse_manifest(file.read())
     except (FileNotFoundError, NotADirectoryError):
-        raise _CannotExport(
-            "nothing is published yet; wait for the run to succeed", code="not-published"
-        ) from None
+        raise _CannotExport("nothing is published yet; wait for the run to succeed", code="not-published") from None
     _cache[folder] = version, parts
     if len(_cache) > MAX_CACHED_MANIFESTS:
         del _cache[next(iter(_cache))]

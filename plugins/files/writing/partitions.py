@@ -32,11 +32,7 @@ def parse_folders(unit: Unit) -> dict[str, Any]:
     """The partition columns in the path of a file, with their values as text or None."""
     folders = [*_ROOT.sub("", unit.file.name).split("/")[:-1], *(unit.member or "").split("/")[:-1]]
     pairs = (folder.partition("=") for folder in folders)
-    return {
-        unquote(name): None if value == NULL else unquote(value)
-        for name, sign, value in pairs
-        if name and sign
-    }
+    return {unquote(name): None if value == NULL else unquote(value) for name, sign, value in pairs if name and sign}
 
 
 def flag_integer_columns(units: Iterable[Unit]) -> str:
@@ -111,9 +107,7 @@ class Partitions:
         except TypeError:
             raise RecordError(record, "a list or an object cannot name a folder", code="partition") from None
         folder = "/".join(
-            f"{field}_{unit}={_named(value, unit, record)}"
-            if unit
-            else f"{field}={_named(value, unit, record)}"
+            f"{field}_{unit}={_named(value, unit, record)}" if unit else f"{field}={_named(value, unit, record)}"
             for (field, unit), value in zip(self._fields, values, strict=True)
         )
         if len(self._known) >= ordering.MAX_CACHED_VALUES:

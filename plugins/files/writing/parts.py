@@ -118,13 +118,9 @@ def erase_in(store: Store, chain: Chain, sift: Sift, *, plan: bool) -> int:
 def has_remains(store: Store, erasure: Erasure) -> bool:
     """Tell whether a commit record has one of the values as a position or a cursor. The manifest repeats positions."""
     store.look()
-    commits = (
-        commit for run in runs(store) for chain in chains_of(store, run.run) for commit in chain.read()
-    )
+    commits = (commit for run in runs(store) for chain in chains_of(store, run.run) for commit in chain.read())
     return any(
-        erasure.occurs_in_checkpoint(commit.to, commit.high)
-        for commit in commits
-        if commit.task == erasure.task
+        erasure.occurs_in_checkpoint(commit.to, commit.high) for commit in commits if commit.task == erasure.task
     )
 
 

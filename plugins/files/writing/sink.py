@@ -352,9 +352,7 @@ class FileSink(Sink):
         generation, run = find_last_run(self._store, self._store.read(MANIFEST))
         return SinkHistory(identity=owner.identity, generation=generation, run=run)
 
-    def _verify_shards(
-        self, context: SinkContext, shards: Sequence[str], *, discard: bool
-    ) -> Mapping[str, Position]:
+    def _verify_shards(self, context: SinkContext, shards: Sequence[str], *, discard: bool) -> Mapping[str, Position]:
         if self._read_owner().task != context.task:
             return {}
         return verify_shards(self._store, context.run, shards, discard=discard)
@@ -382,9 +380,7 @@ class FileSink(Sink):
         if not is_same_position(expected, self._position):
             raise self._moved()
         if is_same_position(expected, to.position):
-            raise Permanent(
-                "the plugin is at fault: it sent records without moving the position", code="plugin"
-            )
+            raise Permanent("the plugin is at fault: it sent records without moving the position", code="plugin")
         with disk_errors(self._where):
             for folder in list(self._parts):
                 self._finish(folder)
@@ -424,9 +420,7 @@ class FileSink(Sink):
         self._discard()
         commits = self._chain.read()
         if commits and commits[-1].sealed and is_same_position(end_of(commits), self._position):
-            return Permanent(
-                f"run {self._context.run} is published and accepts no more records", code="published"
-            )
+            return Permanent(f"run {self._context.run} is published and accepts no more records", code="published")
         return PositionMoved(end_of(commits))
 
     def _superseded(self) -> Permanent:
@@ -441,9 +435,7 @@ class FileSink(Sink):
 
     def _erase(self, erasure: Erasure) -> int:
         store, sift = self._store, functools.partial(self._sift, erasure)
-        if (owner := store.read(OWNER)) is None or msgspec.json.decode(
-            owner, type=Owner
-        ).task != erasure.task:
+        if (owner := store.read(OWNER)) is None or msgspec.json.decode(owner, type=Owner).task != erasure.task:
             return 0
         store.look()
         chains = [chain for run in runs(store) for chain in chains_of(store, run.run)]
@@ -503,9 +495,7 @@ class FileSink(Sink):
 
     def _needs_file(self, manifest: bytes) -> bool:
         """Whether the single output file is missing, or is not what the manifest says."""
-        return bool(self._file) and not (
-            self._beside.has(self._file) and self._store.read(MANIFEST) == manifest
-        )
+        return bool(self._file) and not (self._beside.has(self._file) and self._store.read(MANIFEST) == manifest)
 
     def _tidy(self) -> None:
         """Remove the temporary files of nodes that died while publishing."""
@@ -553,9 +543,7 @@ class FileSink(Sink):
     def _is_newest(self, context: SinkContext) -> bool:
         """Whether this is the newest run, so none has replaced it. Avoids reading the markers among all the chains."""
         own = rank_run(context.generation, context.run)
-        return all(
-            run is not None and rank_run(run.generation, run.run) <= own for run in openings(self._store)
-        )
+        return all(run is not None and rank_run(run.generation, run.run) <= own for run in openings(self._store))
 
     def _replaced(self, generation: int, run: str) -> bool:
         """Whether a newer run has replaced this one."""

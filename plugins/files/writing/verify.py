@@ -131,9 +131,7 @@ def verify_shards(store: Store, run: str, shards: Sequence[str], *, discard: boo
 
 def _find_lost_parts(store: Store, commit: Commit) -> list[PartFile]:
     """A publish may rename a part between two checks, so look for the hidden name first."""
-    return [
-        part for part in commit.parts if part.records and not (store.has(part.temp) or store.has(part.file))
-    ]
+    return [part for part in commit.parts if part.records and not (store.has(part.temp) or store.has(part.file))]
 
 
 @contextlib.contextmanager
@@ -162,9 +160,7 @@ def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: b
     for part in parts:
         runs[part["run"]] = runs.get(part["run"], 0) + part["records"]
     size = sum(part["bytes"] for part in parts)
-    return FolderReport(
-        folder=folder, runs=runs, parts=len(parts), bytes=size, problems=problems, repaired=repaired
-    )
+    return FolderReport(folder=folder, runs=runs, parts=len(parts), bytes=size, problems=problems, repaired=repaired)
 
 
 def _check_manifest(store: Store, task: str) -> tuple[dict[str, Any], list[_Problem]]:
@@ -199,9 +195,7 @@ def _rebuild_manifest(store: Store, task: str) -> bytes:
         for shard in listed[run]:
             chain = Chain.of(store, run, shard).read()
             if not chain or not chain[-1].sealed or chain[0].task != task:
-                raise Permanent(
-                    f"commit records of run {run}, shard {shard} are missing", code="sink-damaged"
-                )
+                raise Permanent(f"commit records of run {run}, shard {shard} are missing", code="sink-damaged")
             chains.append(chain)
     return encode_manifest(task, result, chains)
 

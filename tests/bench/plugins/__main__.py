@@ -60,11 +60,7 @@ class Meter:
             name: value.replace("{}", str(self._number)) if isinstance(value, str) else value
             for name, value in self._case.task.items()
         }
-        return (
-            (own, {"plugin": "slow", **slow})
-            if self._role == "source"
-            else ({"plugin": "ready", **ready}, own)
-        )
+        return (own, {"plugin": "slow", **slow}) if self._role == "source" else ({"plugin": "ready", **ready}, own)
 
     async def _memory(self) -> int:
         """Of a shard in a process of its own."""

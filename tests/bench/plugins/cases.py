@@ -372,9 +372,7 @@ async def rabbitmq(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
 
         async def write(queue: str = "out") -> None:
             for some in parts(records):
-                publish = (
-                    channel.basic_publish(msgspec.json.encode(record), routing_key=queue) for record in some
-                )
+                publish = (channel.basic_publish(msgspec.json.encode(record), routing_key=queue) for record in some)
                 await asyncio.gather(*publish)
 
         async def fill() -> None:
@@ -413,9 +411,7 @@ async def http(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
 
     async def page(request: web.Request) -> web.Response:
         number = int(request.query["page"])
-        return web.Response(
-            body=pages[number] if number < len(pages) else b"[]", content_type="application/json"
-        )
+        return web.Response(body=pages[number] if number < len(pages) else b"[]", content_type="application/json")
 
     async def take(request: web.Request) -> web.Response:
         await request.read()

@@ -26,9 +26,7 @@ LINES = 100_000
 
 async def forget(_: TaskSubmits, specs: Sequence[Checked], *, key: str, **_more: Any) -> Submitted:
     """Accept everything and store nothing."""
-    return Submitted(
-        key="", ids=[f"{key}/{index}" for index in range(len(specs))], created=True, durability=2
-    )
+    return Submitted(key="", ids=[f"{key}/{index}" for index in range(len(specs))], created=True, durability=2)
 
 
 def line(number: int) -> bytes:

@@ -79,9 +79,7 @@ def route(method: str, path: str, handler: Handler) -> Route:
 
 
 @asynccontextmanager
-async def serve(
-    *more: Route, tls: ssl.SSLContext | None = None, most: int | None = None
-) -> AsyncIterator[str]:
+async def serve(*more: Route, tls: ssl.SSLContext | None = None, most: int | None = None) -> AsyncIterator[str]:
     """GET and POST /small, and `more`. Gives the URL."""
     routes = (route("GET", "/small", hello), route("POST", "/small", measure), *more)
     app = create_app(routes, node_id="a1", version="1.2.3")

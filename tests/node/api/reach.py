@@ -48,9 +48,7 @@ def statuses(handler: Route | Callable[..., Any], operations: Mapping[str, CallH
     """Of all refusals that the handler can reach. `operations`: what nodes ask of each other, by name."""
     found: set[int] = set()
     seen: set[Known] = set()
-    open_: list[Known] = (
-        list(_list_entry_points(handler)) if isinstance(handler, Route) else [(handler, None)]
-    )
+    open_: list[Known] = list(_list_entry_points(handler)) if isinstance(handler, Route) else [(handler, None)]
     while open_:
         known = open_.pop()
         if known not in seen:
@@ -157,9 +155,7 @@ class _Walk:
 
     def _swallows(self, handler: ast.ExceptHandler) -> bool:
         """It catches refusals and raises none."""
-        kinds = (
-            [part.id for part in ast.walk(handler.type) if isinstance(part, ast.Name)] if handler.type else []
-        )
+        kinds = [part.id for part in ast.walk(handler.type) if isinstance(part, ast.Name)] if handler.type else []
         catches = any(self.names.get(kind) is Refused for kind in kinds)
         return catches and not any(isinstance(part, ast.Raise) for part in ast.walk(handler))
 
@@ -212,8 +208,4 @@ def _own(kind: Any) -> type | None:
 
 
 def _numbers(value: ast.expr) -> list[int]:
-    return [
-        part.value
-        for part in ast.walk(value)
-        if isinstance(part, ast.Constant) and isinstance(part.value, int)
-    ]
+    return [part.value for part in ast.walk(value) if isinstance(part, ast.Constant) and isinstance(part.value, int)]

@@ -67,9 +67,7 @@ def test_a_client_finds_the_token_of_a_node_on_this_host_only(tmp_path: Path) ->
     file.write_text("secret-of-the-operator\n")
     forget = tokens.link_token(4711, file)
     assert (
-        tokens.find_token("http://127.0.0.1:4711")
-        == tokens.find_token("http://[::1]:4711")
-        == "secret-of-the-operator"
+        tokens.find_token("http://127.0.0.1:4711") == tokens.find_token("http://[::1]:4711") == "secret-of-the-operator"
     )
     assert tokens.find_token("http://127.0.0.1:4712") is tokens.find_token("http://example.org:4711") is None
     later = tokens.link_token(4711, tmp_path / "of-a-later-node")

@@ -69,9 +69,7 @@ async def test_a_body_that_was_refused_is_not_kept(monkeypatch: pytest.MonkeyPat
     gc.disable()
     try:
         refuse()
-        assert gone[0]() is None, (
-            "what its traceback reaches, a body say, would wait for the garbage collector"
-        )
+        assert gone[0]() is None, "what its traceback reaches, a body say, would wait for the garbage collector"
     finally:
         gc.enable()
 
@@ -122,9 +120,7 @@ async def test_a_small_task_is_taken_while_long_bodies_have_all_the_room(
 ) -> None:
     monkeypatch.setattr(connections, "ROOM", 1000)
     padding = " " * (FREE + 2000)
-    async with http.post(
-        "/v1/tasks", data=padding + "{}", headers={"Content-Type": "application/json"}
-    ) as answer:
+    async with http.post("/v1/tasks", data=padding + "{}", headers={"Content-Type": "application/json"}) as answer:
         assert answer.status == 503
         assert (await answer.json())["type"].endswith(":busy")
     lines = (padding + "\n") * 2
@@ -135,9 +131,7 @@ async def test_a_small_task_is_taken_while_long_bodies_have_all_the_room(
         assert answer.status == 201
 
 
-async def test_a_batch_that_takes_too_long_is_told_so(
-    node: RunningNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_batch_that_takes_too_long_is_told_so(node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bulk_routes, "BATCH_TIMEOUT", 1e-9)
     head = f"POST /v1/tasks/batch HTTP/1.1\r\n{node.head}Content-Type: application/x-ndjson\r\n"
     reader, writer = await connect(node.url, f"{head}Content-Length: 9\r\n\r\n\n")

@@ -114,8 +114,6 @@ def test_what_the_description_calls_valid_is_not_refused(name: str, alone: Runni
     def check(request: dict[str, Any]) -> None:
         status, text = alone.run(send(request))
         assert status < 500 or status in (503, 507), text
-        assert status not in ((400,) if is_task else (400, 422)), (
-            text
-        )  # the options of plugins are not described
+        assert status not in ((400,) if is_task else (400, 422)), text  # the options of plugins are not described
 
     check()

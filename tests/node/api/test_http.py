@@ -196,13 +196,9 @@ async def test_probes(http: ClientSession) -> None:
         assert response.headers["Server"] == "collect-node"
 
 
-async def test_a_node_without_room_on_its_disk_takes_no_tasks(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_node_without_room_on_its_disk_takes_no_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     free, head = DataDirectory.free, {"Content-Type": "application/x-ndjson"}
-    monkeypatch.setattr(
-        DataDirectory, "free", lambda data: 0 if tmp_path in data.path.parents else free(data)
-    )
+    monkeypatch.setattr(DataDirectory, "free", lambda data: 0 if tmp_path in data.path.parents else free(data))
     with closing(RunningNode(tmp_path)) as node:
         async with ClientSession(node.url, headers=node.headers) as http, Client([node.url]) as client:
             async with http.get("/readyz") as response:
@@ -300,9 +296,7 @@ async def test_an_idle_stream_beats(http: ClientSession, monkeypatch: pytest.Mon
         assert await response.content.readuntil(b"\n\n") == b": heartbeat\n\n"
 
 
-async def test_what_is_under_way_does_not_hold_up_the_end(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_what_is_under_way_does_not_hold_up_the_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The parts that answer a request had ended before it, and the node waited for an answer in vain."""
     monkeypatch.setattr("node.api.server.SHUTDOWN", 600)
     node = RunningNode(tmp_path)
@@ -334,9 +328,7 @@ async def test_the_description_is_valid_and_complete(node: RunningNode, client: 
     document = await client.get_openapi()
     validate(document)
     assert document["info"]["version"] == node.app.version
-    described = {
-        (method.upper(), path) for path, operations in document["paths"].items() for method in operations
-    }
+    described = {(method.upper(), path) for path, operations in document["paths"].items() for method in operations}
     assert described >= {
         ("POST", "/v1/tasks"),
         ("POST", "/v1/tasks/batch"),

@@ -12,9 +12,7 @@ from node.api.route import Route
 from tests.node.api.conftest import ROUTES
 from tests.node.running import RunningNode
 
-PATHS = {
-    route: re.sub(r"\{(\w+)(?::([^}]*))?\}", lambda match: match[2] or "x", route.path) for route in ROUTES
-}
+PATHS = {route: re.sub(r"\{(\w+)(?::([^}]*))?\}", lambda match: match[2] or "x", route.path) for route in ROUTES}
 CALLERS = (None, *ROLES)
 
 

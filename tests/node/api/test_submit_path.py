@@ -49,9 +49,7 @@ async def watch(steps: Steps | None) -> None:
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     """Without the tasks of other tests."""
     with closing(RunningNode(tmp_path_factory.mktemp("node"))) as made, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            effective, "REMEMBERED", 1 << 20
-        )  # other nodes in this process would push its specs out
+        patch.setattr(effective, "REMEMBERED", 1 << 20)  # other nodes in this process would push its specs out
         made.run(ready(made.app))
         yield made
 

@@ -188,9 +188,7 @@ async def test_many_names_in_one_batch_do_not_all_wait_for_the_disk_together(
         (b"{}", {**LINES, "Idempotency-Key": "a b"}, 400),
     ],
 )
-async def test_batches_that_are_refused(
-    http: ClientSession, body: bytes, headers: dict[str, str], status: int
-) -> None:
+async def test_batches_that_are_refused(http: ClientSession, body: bytes, headers: dict[str, str], status: int) -> None:
     async with http.post("/v1/tasks/batch", data=io.BytesIO(body), headers=headers) as response:
         assert response.status == status
 
@@ -215,9 +213,7 @@ async def test_sorted_pages(client: Client) -> None:
     """Each node sorts its part, and the parts are merged."""
     for number, priority in enumerate((3, 9, 1, 9, 5)):
         await client.submit_task({**LATER, "tenant": "order", "name": f"n{number}", "priority": priority})
-    await over(
-        client, (await client.submit_task({**GOOD, "tenant": "order", "name": "n5", "priority": 0})).id
-    )
+    await over(client, (await client.submit_task({**GOOD, "tenant": "order", "name": "n5", "priority": 0})).id)
     pages, cursor = [], None
     for _ in range(3):
         page = await client.list_tasks(tenant="order", sort="-priority", limit=2, cursor=cursor)
@@ -267,9 +263,7 @@ async def test_failures_are_grouped_by_cause(node: RunningNode, client: Client, 
         ("limit=x", "whole number"),
     ],
 )
-async def test_a_wrong_filter_matches_nothing_but_says_so(
-    http: ClientSession, query: str, words: str
-) -> None:
+async def test_a_wrong_filter_matches_nothing_but_says_so(http: ClientSession, query: str, words: str) -> None:
     async with http.get(f"/v1/tasks?{query}") as response:
         assert response.status == 400
         assert words in (await response.json(content_type=None))["detail"]
@@ -301,9 +295,7 @@ async def test_a_closer_look(client: Client, http: ClientSession, partial: Task)
     assert (await client.explain_task(task)).reasons[0] == "it has ended: partial"
     page = await client.list_dead_letters(task, limit=2)
     assert [letter.record for letter in page.items] == ["broken", "broken"]
-    async with http.get(
-        f"/v1/tasks/{task}/dead-letters", headers={"Accept": "application/x-ndjson"}
-    ) as response:
+    async with http.get(f"/v1/tasks/{task}/dead-letters", headers={"Accept": "application/x-ndjson"}) as response:
         letters = {msgspec.json.decode(line)["id"] for line in (await response.read()).splitlines()}
         assert len(letters) == 1100
     for part in ("", "/runs", "/shards", "/coverage", "/errors", "/dead-letters", "/why", "/export"):

@@ -14,9 +14,7 @@ from collect_node import Client, Unreachable
 from node.api.certificate import Certificate, TlsError, load_tls
 from tests.node.api.conftest import serve
 
-needs_openssl = pytest.mark.skipif(
-    shutil.which("openssl") is None, reason="makes its certificates with openssl"
-)
+needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="makes its certificates with openssl")
 
 
 class Pair(NamedTuple):
@@ -124,9 +122,7 @@ async def test_half_a_renewal_leaves_the_old_pair(served: Served, caplog: pytest
 
 
 @needs_openssl
-async def test_files_that_are_gone_leave_the_old_pair(
-    served: Served, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_files_that_are_gone_leave_the_old_pair(served: Served, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         served.files.key.unlink()
         served.certificate.check()

@@ -52,18 +52,14 @@ class Terminal:
             "name": name, "mode": "incremental", "incremental": {"field": "n"},
             "source": {"plugin": "jsonl", "path": f"{name}.jsonl"}, "sink": {"plugin": "jsonl", "path": name},
         }  # fmt: skip
-        Path("task.json").write_text(
-            json.dumps({key: value for key, value in (spec | more).items() if value})
-        )
+        Path("task.json").write_text(json.dumps({key: value for key, value in (spec | more).items() if value}))
         self("submit task.json --wait" if wait else "submit task.json")
 
     def fill(self, name: str, rows: int) -> None:
         (self.root / f"{name}.jsonl").write_text("".join(f'{{"n": {n}}}\n' for n in range(rows)))
 
     def published(self, name: str) -> list[int]:
-        lines = (
-            line for file in (self.root / name).glob("*.jsonl") for line in file.read_text().splitlines()
-        )
+        lines = (line for file in (self.root / name).glob("*.jsonl") for line in file.read_text().splitlines())
         return sorted(json.loads(line)["n"] for line in lines)
 
 
@@ -75,10 +71,7 @@ def collect(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> Terminal:
-    tables = (
-        f'[contexts.{n.name}]\nurls = ["{n.url}"]\ntoken_file = "{n.app.api_token.path}"\n'
-        for n in (lab, far)
-    )
+    tables = (f'[contexts.{n.name}]\nurls = ["{n.url}"]\ntoken_file = "{n.app.api_token.path}"\n' for n in (lab, far))
     (tmp_path / "collect").mkdir()
     (tmp_path / "collect" / "contexts.toml").write_text('current = "lab"\n' + "".join(tables))
     (tmp_path / "key").write_text(KEYS.identity)

@@ -45,9 +45,7 @@ def test_a_restored_task_continues_at_its_cursor(collect: Terminal) -> None:
 
 
 @pytest.mark.parametrize(("sinks", "rows"), [("current", range(2, 8)), ("restored", range(8))])
-def test_a_task_runs_after_a_restore_to_before_it_began_anew(
-    collect: Terminal, sinks: str, rows: range
-) -> None:
+def test_a_task_runs_after_a_restore_to_before_it_began_anew(collect: Terminal, sinks: str, rows: range) -> None:
     name, sink = sinks, collect.root / sinks
     collect.submit(name, 3)
     collect("backup drill")

@@ -31,9 +31,7 @@ SERIES = "m/1970-01-01/000000-"
 
 @asynccontextmanager
 async def backed_up(root: Path, url: str) -> AsyncIterator[Client]:
-    app = App(
-        local_config(root, "a", {"backup.url": url, "backup.recipients": KEYS.recipient, "backup.keep": "1d"})
-    )
+    app = App(local_config(root, "a", {"backup.url": url, "backup.recipients": KEYS.recipient, "backup.keep": "1d"}))
     await app.start()
     try:
         await ready(app)
@@ -118,9 +116,7 @@ async def test_the_backup_heals_after_faults(tmp_path: Path, monkeypatch: pytest
         assert (await drill(client)).problems == []
 
         for days in (2, 4):
-            monkeypatch.setattr(
-                "node.services.backup.shipper.wall_ms", lambda days=days: wall_ms() + days * DAY
-            )
+            monkeypatch.setattr("node.services.backup.shipper.wall_ms", lambda days=days: wall_ms() + days * DAY)
             await drill(client)
     assert (names(folder), replayed(folder).problems) == (set("abc"), [])
     assert len(list(folder.glob("*/*"))) == 2

@@ -205,9 +205,7 @@ async def test_a_node_applies_the_rules_by_itself_and_the_data_leaves_its_disk(
             await over(client, (await client.submit_task(task(tmp_path, "out"))).id)
             await until(lambda: on_disk(tmp_path / ".a"), within=60)
             changes = {"retention.default": {"dead_letters": "1ms", "records": "1d", "field": "at"}}
-            await client.request(
-                "PATCH", "/v1/config", dict[str, Any], body=json.dumps({"changes": changes}).encode()
-            )
+            await client.request("PATCH", "/v1/config", dict[str, Any], body=json.dumps({"changes": changes}).encode())
             await until(lambda: not on_disk(tmp_path / ".a"), within=60)
             await until(lambda: "erased" in (tmp_path / "out" / "_manifest.json").read_text(), within=60)
             assert (await client.list_dead_letters("out")).items == []

@@ -18,9 +18,7 @@ def test_a_token_is_created_used_listed_and_revoked(mesh: RunningNode, capsys: C
     Path("token").write_text(token)
     assert run(["list", "--token-file", "token"]) == OK
     assert run(["secrets", "delete", "X", "--token-file", "token"]) == FAILED
-    assert (
-        "ask an admin for another with `collect access create NAME --role admin`" in capsys.readouterr().err
-    )
+    assert "ask an admin for another with `collect access create NAME --role admin`" in capsys.readouterr().err
     assert run(["access", "list", "-o", "json"]) == OK
     out = capsys.readouterr().out
     (shown,) = [each for each in json.loads(out) if each["name"] == "grafana"]

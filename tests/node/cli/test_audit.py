@@ -31,9 +31,7 @@ def test_it_shows_and_verifies(mesh: RunningNode, capsys: Capture) -> None:
         path.write_bytes(true)
 
 
-def test_an_export_has_each_entry_once(
-    mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_export_has_each_entry_once(mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.cli.audit.PAGE", 3)
     for number in range(8):
         run(["access", "revoke", f"paged-{number}"])

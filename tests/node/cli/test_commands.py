@@ -147,10 +147,7 @@ def test_a_file_is_compared_with_the_task_as_it_is_now(mesh: RunningNode, capsys
 def test_set_changes_a_task_while_it_exists(mesh: RunningNode, capsys: Capture) -> None:
     done(capsys, "submit", task("set", limits={"rate": "200/s", "shards": 2}, **LATER))
     out, err = done(capsys, "set", "set", "priority=9", "rate=2000/s", "attempts=2")
-    assert (
-        out
-        == "set: limits.rate: 200.0 -> 2000.0\nset: priority: 5 -> 9\nset: retry.attempts: (default) -> 2\n"
-    )
+    assert out == "set: limits.rate: 200.0 -> 2000.0\nset: priority: 5 -> 9\nset: retry.attempts: (default) -> 2\n"
     assert err == ""
     assert "limits.rate: 2000.0 -> (default)" in done(capsys, "set", "set", "rate=none")[0]
     assert shown(capsys, "set")["spec"]["limits"] == {"shards": 2}
@@ -164,10 +161,7 @@ def test_apply_submits_a_new_task_and_changes_a_known_one(mesh: RunningNode, cap
     assert done(capsys, "apply", task("applied", **LATER))[0] == "applied: unchanged\n"
     assert shown(capsys, "applied")["revision"] == 0
     changed = task("applied", priority=7, limits={"rate": "5/s"}, **LATER)
-    assert (
-        done(capsys, "apply", changed)[0]
-        == "applied: limits.rate: (default) -> 5.0\napplied: priority: 5 -> 7\n"
-    )
+    assert done(capsys, "apply", changed)[0] == "applied: limits.rate: (default) -> 5.0\napplied: priority: 5 -> 7\n"
     done(capsys, "run", "applied")
     done(capsys, "wait", "applied", "--until", "scheduled")
     assert shown(capsys, "applied")["run"]["state"] == "succeeded"
@@ -239,9 +233,7 @@ def test_apply_warns_of_a_plain_credential(mesh: RunningNode, capsys: Capture) -
     assert "abc123" not in warning
 
 
-def test_bulk_names_refused_lines(
-    mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_bulk_names_refused_lines(mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.cli.submit.LINES", 2)  # the first request ends with the empty line
     one, two = (json.dumps(spec(name)) for name in ("bulk-1", "bulk-2"))
     bulk = write("bulk.ndjson", f'{one}\n\n{{"source": 7}}\n{two}\n')
@@ -299,9 +291,7 @@ def test_list_show_and_forms(mesh: RunningNode, capsys: Capture, monkeypatch: py
     listed = done(capsys, "list", *mine, "-o", "jsonl")[0].splitlines()
     assert {json.loads(line)["name"] for line in listed} == {"form-a", "form-b"}
     assert "nothing found" in done(capsys, "list", *mine, "--state", "failed")[0]
-    ordered = [
-        done(capsys, "list", *mine, "--sort", by)[0].splitlines()[1:] for by in ("created", "-created")
-    ]
+    ordered = [done(capsys, "list", *mine, "--sort", by)[0].splitlines()[1:] for by in ("created", "-created")]
     assert ordered[0] == ordered[1][::-1]
     monkeypatch.setattr("node.services.tasks.listing.MOST_SORTED", 1)
     assert "too many tasks match" in done(capsys, "list", *mine, "--sort", "name")[1]
@@ -389,10 +379,7 @@ def test_why_a_task_waits(capsys: Capture) -> None:
 def test_options_may_stand_before_the_command(mesh: RunningNode, capsys: Capture) -> None:
     run(["submit", task("before-a"), task("before-b"), "--wait"])
     capsys.readouterr()
-    assert (
-        done(capsys, "-o", "csv", "list", "--limit", "1")[0]
-        == done(capsys, "list", "--limit", "1", "-o", "csv")[0]
-    )
+    assert done(capsys, "-o", "csv", "list", "--limit", "1")[0] == done(capsys, "list", "--limit", "1", "-o", "csv")[0]
     assert json.loads(done(capsys, "-o", "json", "token", "list")[0]) == []
     assert "list" in done(capsys, "--help")[0]
     assert "Unknown" in done(capsys, "--nothing", "nowhere", code=2)[1]
@@ -554,9 +541,7 @@ def test_bench_tasks_counts_all(mesh: RunningNode, capsys: Capture) -> None:
     out, _ = done(capsys, "bench", "tasks", "--tasks", "40", "--batch", "10", "--connections", "2")
     assert "40 of 40 accepted" in out
     assert "40 ids looked up, 0 not found" in out
-    listed = [
-        json.loads(line) for line in done(capsys, "list", "--limit", "0", "-o", "jsonl")[0].splitlines()
-    ]
+    listed = [json.loads(line) for line in done(capsys, "list", "--limit", "0", "-o", "jsonl")[0].splitlines()]
     payloads = [task["spec"]["source"]["payload"] for task in listed if "payload" in task["spec"]["source"]]
     assert len(payloads) == len(set(payloads)) == 40
 
@@ -577,9 +562,7 @@ def test_another_node_answers_when_the_first_does_not(mesh: RunningNode, capsys:
     assert mesh.name in out
 
 
-ALL = [[name] for name in COMMANDS] + [
-    [group, *filter(None, [name])] for group in GROUPS for name in GROUPS[group][1]
-]
+ALL = [[name] for name in COMMANDS] + [[group, *filter(None, [name])] for group in GROUPS for name in GROUPS[group][1]]
 
 
 @pytest.mark.parametrize("words", ALL, ids=" ".join)
@@ -589,9 +572,7 @@ def test_every_command_explains_its_options_and_has_an_example(words: list[str],
     command = build(words)[words[0]] if len(words) == 1 else build(words)[words[0]][words[1]]
     options = command.assemble_argument_collection(parse_docstring=True)
     assert not [option.name for option in options if option.show and not option.parameter.help]
-    examples = [
-        shlex.split(line.split(" > ")[0]) for line in shown.splitlines() if line.startswith(" collect ")
-    ]
+    examples = [shlex.split(line.split(" > ")[0]) for line in shown.splitlines() if line.startswith(" collect ")]
     assert examples
     for _, *argv in examples:
         assert argv[: len(words)] == words
@@ -604,9 +585,7 @@ def test_help_loads_no_heavy_library() -> None:
         "import sys\nfrom node.cli.app import run\nassert run(['--help']) == 0\n"
         "print(sorted({'aiohttp', 'yaml', 'zmq', 'pycrdt', 'rich.live'} & set(sys.modules)))"
     )
-    shown = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
-    )
+    shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert shown.stdout.splitlines()[-1] == "[]"
 
 

@@ -43,9 +43,7 @@ async def provider(mesh: RunningNode, monkeypatch: pytest.MonkeyPatch) -> AsyncI
             async with browser.get(url) as response:
                 await response.read()
 
-        monkeypatch.setattr(
-            "node.cli.login.show", lambda url: asyncio.run_coroutine_threadsafe(visit(url), loop)
-        )
+        monkeypatch.setattr("node.cli.login.show", lambda url: asyncio.run_coroutine_threadsafe(visit(url), loop))
         yield made
     get_login_file(mesh.url).unlink(missing_ok=True)
 
@@ -54,9 +52,7 @@ async def collect(line: str) -> int:
     return await asyncio.to_thread(run, line.split())
 
 
-async def test_later_commands_have_the_role_of_the_rule(
-    provider: Provider, mesh: RunningNode, capsys: Capture
-) -> None:
+async def test_later_commands_have_the_role_of_the_rule(provider: Provider, mesh: RunningNode, capsys: Capture) -> None:
     assert [await collect("login --port 0") for _ in range(2)] == [OK, OK]
     assert "signed in as oidc.ada@example.com: viewer" in capsys.readouterr().out
     assert get_login_file(mesh.url).stat().st_mode & 0o077 == 0

@@ -12,9 +12,7 @@ from node.security.keys import new_cluster_key, read_cluster_key
 
 
 def test_flags_become_settings() -> None:
-    flags = parse(
-        ["--name", "a", "--seed", "h1:1", "--seed", "h2", "--no-mdns", "--join", "T", "--http", ":0"]
-    )
+    flags = parse(["--name", "a", "--seed", "h1:1", "--seed", "h2", "--no-mdns", "--join", "T", "--http", ":0"])
     assert flags.settings == {
         "node.name": "a",
         "mesh.seeds": ["h1:1", "h2"],
@@ -52,9 +50,7 @@ def test_check_reports_each_mistake(tmp_path: Path, capsys: pytest.CaptureFixtur
 
 
 @pytest.fixture
-def checked(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> Callable[..., str]:
+def checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Callable[..., str]:
     """What `--check` with these flags says; it must find as many mistakes as `wrong`."""
     monkeypatch.chdir(tmp_path)
 

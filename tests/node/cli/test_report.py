@@ -16,15 +16,11 @@ Capture = pytest.CaptureFixture[str]
 def test_a_report_has_the_stages_nodes_and_causes_of_a_run(mesh: RunningNode, capsys: Capture) -> None:
     (mesh.root / "reported.jsonl").write_text('{"n":1}\n' * 20 + "broken\n" * 2)
     task = {"source": {"plugin": "jsonl", "path": "reported.jsonl"}, "sink": {"plugin": "discard"}}
-    Path("task.json").write_text(
-        json.dumps({"name": "reported", "limits": {"rate": 200, "batch_records": 5}, **task})
-    )
+    Path("task.json").write_text(json.dumps({"name": "reported", "limits": {"rate": 200, "batch_records": 5}, **task}))
     run(["submit", "task.json", "--wait"])
     capsys.readouterr()
     assert run(["report", "reported", "-o", "json"]) == OK
-    assert [(node["node"], node["records"]) for node in json.loads(capsys.readouterr().out)["nodes"]] == [
-        ("first", 22)
-    ]
+    assert [(node["node"], node["records"]) for node in json.loads(capsys.readouterr().out)["nodes"]] == [("first", 22)]
     assert run(["report", "reported"]) == OK
     out = capsys.readouterr().out
     assert "Most time went to the" in out

@@ -75,9 +75,7 @@ def test_force_collects_again_for_each_sink(mesh: RunningNode, capsys: Capture) 
         done(capsys, "submit", covered, "--wait", *flags)
         found = json.loads(done(capsys, "show", "forced", "-o", "json")[0])
         assert [task["run"]["records"]["read"] for task in found] == [read, read]
-    assert (
-        "forced.lake, forced.shop: a sink has no key" in done(capsys, "submit", covered, "--force", code=2)[1]
-    )
+    assert "forced.lake, forced.shop: a sink has no key" in done(capsys, "submit", covered, "--force", code=2)[1]
 
 
 def test_apply_changes_adds_and_names_what_is_left(mesh: RunningNode, capsys: Capture) -> None:
@@ -93,9 +91,7 @@ def test_apply_changes_adds_and_names_what_is_left(mesh: RunningNode, capsys: Ca
     assert "/sinks" in done(capsys, "apply", file("grown"), code=2)[1]
 
 
-def test_changing_to_several_sinks_does_not_leave_the_old_task_running(
-    mesh: RunningNode, capsys: Capture
-) -> None:
+def test_changing_to_several_sinks_does_not_leave_the_old_task_running(mesh: RunningNode, capsys: Capture) -> None:
     Path("old.json").write_text(
         json.dumps({"name": "old", "source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, **LATER})
     )
@@ -116,9 +112,7 @@ def test_apply_explains_sinks_that_are_wrong(capsys: Capture) -> None:
     assert "/sinks: must hold 1 to 64 tables" in done(capsys, "apply", "wrong.json", code=2)[1]
 
 
-def test_a_plan_speaks_of_each_sink_and_refuses_what_a_submit_refuses(
-    mesh: RunningNode, capsys: Capture
-) -> None:
+def test_a_plan_speaks_of_each_sink_and_refuses_what_a_submit_refuses(mesh: RunningNode, capsys: Capture) -> None:
     out, _ = done(capsys, "submit", file("plan", "lake", **LATER), "--plan")
     assert "plan.lake would be a new task" in out
     done(capsys, "submit", file("plan", "lake", **LATER))
@@ -132,9 +126,7 @@ def test_a_plan_speaks_of_each_sink_and_refuses_what_a_submit_refuses(
     single = {"name": "plan", "source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
     Path("single.json").write_text(json.dumps(single))
     for flags in (["--plan"], []):
-        assert (
-            "task plan exists, with several sinks" in done(capsys, "submit", "single.json", *flags, code=1)[1]
-        )
+        assert "task plan exists, with several sinks" in done(capsys, "submit", "single.json", *flags, code=1)[1]
     Path("single.json").write_text(json.dumps({**single, "name": "alone"}))
     done(capsys, "submit", "single.json")
     for flags in (["--plan"], []):

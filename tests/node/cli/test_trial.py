@@ -30,9 +30,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_the_first_records_are_shown_and_nothing_is_written(
-    folder: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_first_records_are_shown_and_nothing_is_written(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     before = sorted(folder.rglob("*"))
     assert run(["try", "towns.toml"]) == 0
     shown = capsys.readouterr().out
@@ -47,9 +45,7 @@ def test_only_a_part_is_read(folder: Path, capsys: pytest.CaptureFixture[str]) -
     assert '"Bonn"' not in shown
 
 
-def test_an_incremental_task_is_tried_from_its_start(
-    folder: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_an_incremental_task_is_tried_from_its_start(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     more = 'mode = "incremental"\n[incremental]\nfield = "id"\nstart = 2\n'
     (folder / "towns.toml").write_text(more + TASK.replace('name = "towns"\n', ""))
     assert run(["try", "towns.toml"]) == 0
@@ -136,9 +132,7 @@ def test_an_accident_in_a_plugin_is_told_without_secrets(
 
 
 @pytest.mark.usefixtures("plugins")
-def test_a_record_that_a_transform_refuses_is_left_out(
-    folder: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_record_that_a_transform_refuses_is_left_out(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "towns.toml").write_text(TASK + '[[transform]]\nplugin = "short"\n')
     assert run(["try", "towns.toml"]) == 0
     shown = capsys.readouterr().out

@@ -170,9 +170,7 @@ def test_one_mistake(tmp_path: Path, text: str, where: str, part: str) -> None:
     ],
     ids=["file", "folder", "number", "digits", "duration", "brackets", "size"],
 )
-def test_a_huge_value_is_one_short_mistake(
-    tmp_path: Path, head: str, body: str, tail: str, part: str
-) -> None:
+def test_a_huge_value_is_one_short_mistake(tmp_path: Path, head: str, body: str, tail: str, part: str) -> None:
     (line,) = mistakes(write(tmp_path, f"{head}{body}{tail}\n"), {}, {}, tmp_path)
     assert part in line
     assert len(line) < 800
@@ -245,9 +243,7 @@ def test_http_off_loopback_needs_tls_or_consent(tmp_path: Path) -> None:
         ("127.0.0.1:9001", "[::]:9000", "http.bind"),
     ],
 )
-def test_ports_that_overlap_are_refused(
-    tmp_path: Path, http: str | None, mesh: str | None, where: str
-) -> None:
+def test_ports_that_overlap_are_refused(tmp_path: Path, http: str | None, mesh: str | None, where: str) -> None:
     flags = {key: value for key, value in (("http.bind", http), ("mesh.bind", mesh)) if value}
     (line,) = mistakes(None, {}, flags, tmp_path)
     assert line.startswith(f"flag --{where.partition('.')[0]}: {where} = ")

@@ -34,16 +34,12 @@ WALL = 1_700_000_000_000
 
 def spec(plugin: str = "solo", **fields: Any) -> bytes:
     """A canonical spec. The source plugin "solo" does not split its runs into shards; every other one does."""
-    return json.dumps(
-        {"source": {"plugin": plugin}, "sink": [{"plugin": "s", "key": ["id"]}], **fields}
-    ).encode()
+    return json.dumps({"source": {"plugin": plugin}, "sink": [{"plugin": "s", "key": ["id"]}], **fields}).encode()
 
 
 def facts_of(name: str, **fields: Any) -> NodeFacts:
     plugins = {"collector:solo": "1", "collector:many": "1", "sink:s": "1", "transform:t": "1"}
-    return NodeFacts(
-        name=name, roots={}, plugins=plugins, secrets=[], labels={}, http="", version="1", **fields
-    )
+    return NodeFacts(name=name, roots={}, plugins=plugins, secrets=[], labels={}, http="", version="1", **fields)
 
 
 def member(

@@ -74,9 +74,7 @@ def test_a_compressed_message_is_the_same_message(items: list[bytes], packed: bo
 
 def test_only_messages_that_shrink_are_compressed() -> None:
     assert encode(Digest(b"x" * 16), packed=True)[0] == VERSION
-    spec = (
-        b'{"source":{"plugin":"http","url":"https://api.example.com/v1/things"},"sink":[{"plugin":"jsonl"}]}'
-    )
+    spec = b'{"source":{"plugin":"http","url":"https://api.example.com/v1/things"},"sink":[{"plugin":"jsonl"}]}'
     plain, packed = encode(Envelopes([spec] * 50)), encode(Envelopes([spec] * 50), packed=True)
     assert packed[0] == PACKED
     assert 5 * len(packed) < len(plain)

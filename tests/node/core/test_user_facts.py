@@ -15,9 +15,7 @@ def names(clocks: list[int], known: list[str]) -> list[str]:
     """The runs that requests start one after the other, each through a node with its own clock."""
     found = list(known)
     for number, clock in enumerate(clocks):
-        found.append(
-            run_name("submit", "default", f"k{number}", now_ms=clock, revision=number + 1, known=found)
-        )
+        found.append(run_name("submit", "default", f"k{number}", now_ms=clock, revision=number + 1, known=found))
     return found
 
 

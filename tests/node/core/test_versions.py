@@ -41,9 +41,7 @@ def test_an_unknown_kind_of_message_has_its_own_error() -> None:
 
 
 def test_fields_that_are_not_known_are_ignored() -> None:
-    assert messages.decode(bytes((messages.VERSION,)) + PACKED(["Digest", b"r", 7, {"new": 1}])) == Digest(
-        b"r"
-    )
+    assert messages.decode(bytes((messages.VERSION,)) + PACKED(["Digest", b"r", 7, {"new": 1}])) == Digest(b"r")
     meta = decode_meta(PACKED({"name": "n", "protocol": 9, "novel": [1]}))
     assert (meta.protocol, meta.oldest) == (9, 1)
 
@@ -101,9 +99,7 @@ def test_a_node_publishes_its_protocol() -> None:
     assert decode_meta(encode_meta(Meta(name="n", protocol=PROTOCOL, oldest=OLDEST))).protocol == PROTOCOL
 
 
-@pytest.mark.parametrize(
-    ("message", "reached"), [(Digest(b""), ["old", "new", "unknown"]), (Novel(), ["new"])]
-)
+@pytest.mark.parametrize(("message", "reached"), [(Digest(b""), ["old", "new", "unknown"]), (Novel(), ["new"])])
 def test_a_peer_gets_only_messages_that_it_speaks(message: Message, reached: list[str]) -> None:
     """`a` and `new` are of the next version. A node that is no member yet is spoken to in the oldest protocol."""
     later = PROTOCOL + 1
@@ -118,9 +114,7 @@ def test_a_peer_gets_only_messages_that_it_speaks(message: Message, reached: lis
     )
     desk.core.flush()
     desk.core.replicator._effects += [Send(NodeId(to), message) for to in ("old", "new", "unknown")]
-    sent = [
-        effect.to for effect in desk.core.flush() if isinstance(effect, Send) and effect.message == message
-    ]
+    sent = [effect.to for effect in desk.core.flush() if isinstance(effect, Send) and effect.message == message]
     assert sent == reached
     assert desk.core.protocol == PROTOCOL
 
@@ -129,7 +123,5 @@ def test_a_mesh_of_the_next_version_speaks_the_next_protocol() -> None:
     later = PROTOCOL + 1
     desk = Desk("a", protocol=later)
     everyone = [member("a"), member("b")]
-    desk.join(
-        *(msgspec.structs.replace(m, meta=msgspec.structs.replace(m.meta, protocol=later)) for m in everyone)
-    )
+    desk.join(*(msgspec.structs.replace(m, meta=msgspec.structs.replace(m.meta, protocol=later)) for m in everyone))
     assert desk.core.protocol == later

@@ -173,9 +173,7 @@ async def test_an_odd_source_ends_as_it_does_alone(tmp_path: Path, odd: Any, tog
     ],
     ids=str,
 )
-async def test_an_odd_sink_ends_as_it_does_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trouble: Any
-) -> None:
+async def test_an_odd_sink_ends_as_it_does_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trouble: Any) -> None:
     monkeypatch.setattr(TaskSink, "trouble", trouble)
     assert await compared(tmp_path) == "014"
 

@@ -177,9 +177,7 @@ async def test_after_slow_members_jobs_run_by_themselves(trial: Trial) -> None:
     assert [await trial.run(name, 1) for name in "abc"] == [["done"], ["together"], ["done"]]
 
 
-async def test_inline_plugins_move_to_a_worker_after_many_tasks(
-    trial: Trial, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_inline_plugins_move_to_a_worker_after_many_tasks(trial: Trial, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_pool, "WORTH_A_WORKER", 2 * LARGE_BUNDLE)
     monkeypatch.setattr(os, "cpu_count", lambda: 2)
     for name, count in (("first", 1), ("a", LARGE_BUNDLE), ("b", LARGE_BUNDLE)):

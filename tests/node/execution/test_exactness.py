@@ -76,8 +76,7 @@ class Place:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.rows = [
-            {"n": str(n), "text": f'line {n}, "quoted"\nand broken' if n % 7 == 0 else f"t{n}"}
-            for n in range(ROWS)
+            {"n": str(n), "text": f'line {n}, "quoted"\nand broken' if n % 7 == 0 else f"t{n}"} for n in range(ROWS)
         ]
         with (folder / "rows.csv").open("w", newline="") as file:
             writer = csv.DictWriter(file, ["n", "text"])
@@ -92,9 +91,7 @@ class Place:
             limits=Limits(batch_records=batch),
         )
         key = JobKey("task", "run", kind, plan.key if plan else "")
-        return Job(
-            key=key, tenant="default", token=(1, "n", 1), plan=plan, spec=msgspec.json.encode(spec), **fields
-        )
+        return Job(key=key, tenant="default", token=(1, "n", 1), plan=plan, spec=msgspec.json.encode(spec), **fields)
 
     async def run(self, job: Job) -> Report:
         registry = Registry()

@@ -54,9 +54,7 @@ async def test_an_empty_source_commits_nothing(bench: Bench, store: Stores) -> N
     assert (report.state, report.position, held.commits) == ("done", None, [])
 
 
-async def test_a_shard_continues_at_the_position_of_the_sink_not_of_the_ledger(
-    bench: Bench, store: Stores
-) -> None:
+async def test_a_shard_continues_at_the_position_of_the_sink_not_of_the_ledger(bench: Bench, store: Stores) -> None:
     sink, held = store()
     key = ("run", "part-0")
     held.positions[key], held.records[key] = 6, [1, 2, 3, 4, 5, 6]
@@ -223,9 +221,7 @@ async def test_many_letters_travel_in_portions(bench: Bench, store: Stores) -> N
 
 async def test_replay_runs_letters_in_place_of_the_source(bench: Bench, store: Stores) -> None:
     sink, held = store()
-    report = await bench.run(
-        job({"total": 99}, {**sink, "refuse": [7]}, letters=({"n": 5}, None, {"n": 7}, {"n": 6}))
-    )
+    report = await bench.run(job({"total": 99}, {**sink, "refuse": [7]}, letters=({"n": 5}, None, {"n": 7}, {"n": 6})))
     assert (report.state, report.position, report.counts.read, held.all()) == ("done", 4, 3, [5, 6])
     assert [letter.position for letter in letters(bench)] == [[3, 1, 0]]
 
@@ -323,9 +319,7 @@ async def test_a_crash_at_any_point_leaves_no_gap_and_no_double(
     assert bench.reports[-1].state == "done"
 
 
-async def test_a_sink_that_is_ahead_waits_for_the_other_at_the_end_of_a_batch(
-    bench: Bench, store: Stores
-) -> None:
+async def test_a_sink_that_is_ahead_waits_for_the_other_at_the_end_of_a_batch(bench: Bench, store: Stores) -> None:
     for ahead, readings in ((6, [None]), (7, [None, 7])):
         one, first = store()
         two, second = store()

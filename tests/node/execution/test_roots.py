@@ -31,9 +31,7 @@ def test_paths_are_of_a_root(roots: FolderRoots, tmp_path: Path) -> None:
      "/etc/passwd", "archive:../secret", "archive:/etc/passwd", "a\0b", "nowhere:x", "..",
      "/proc/self/environ", "link", "link/../secret", "dir/secret", "pipe"],
 )  # fmt: skip
-def test_a_path_outside_of_its_root_is_refused_with_the_remedy(
-    roots: FolderRoots, tmp_path: Path, path: str
-) -> None:
+def test_a_path_outside_of_its_root_is_refused_with_the_remedy(roots: FolderRoots, tmp_path: Path, path: str) -> None:
     (tmp_path / "data/link").symlink_to(tmp_path / "secret")
     (tmp_path / "data/dir").symlink_to(tmp_path)
     os.mkfifo(tmp_path / "data/pipe")
@@ -60,14 +58,10 @@ def test_fingerprints_are_equal_for_one_folder_only(tmp_path: Path) -> None:
     assert fingerprint(tmp_path / "one") != one
 
 
-def test_a_new_marker_is_synced_before_it_gets_its_name(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_new_marker_is_synced_before_it_gets_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[tuple[int, bool]] = []
     marker = tmp_path / MARKER
-    monkeypatch.setattr(
-        os, "fsync", lambda descriptor: synced.append((os.fstat(descriptor).st_ino, marker.exists()))
-    )
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append((os.fstat(descriptor).st_ino, marker.exists())))
     assert shared_fingerprint(tmp_path) == marker.read_text().strip()
     assert synced == [(marker.stat().st_ino, False), (tmp_path.stat().st_ino, True)]
 

@@ -101,9 +101,7 @@ async def test_thousands_of_small_jobs_share_the_loop(desk: Desk, store: Stores)
         rounds += 1
         held.positions.clear()
         await asyncio.sleep(0)
-    ended = [
-        report for report in desk.reports if report.state != "progress"
-    ]  # some are told of on a slow machine
+    ended = [report for report in desk.reports if report.state != "progress"]  # some are told of on a slow machine
     assert {report.state for report in ended} == {"done"}
     assert len(ended) == len({report.key for report in ended}) == 3000
     assert rounds > 5, "the loop went round in between"
@@ -127,9 +125,7 @@ async def test_a_shard_ends_whatever_its_reports_hold(desk: Desk, total: int, st
     job_ = job({"plugin": "latin", "total": total}, FILE)
     desk.runner.submit(job_)
     report = await desk.ended(job_.key)
-    assert (report.state, error in report.error, report.retryable) == (state, True, state == "done"), (
-        report.error
-    )
+    assert (report.state, error in report.error, report.retryable) == (state, True, state == "done"), report.error
     if state == "done":
         assert [letter.record for letter in report.letters] == ["K?ln"]
 
@@ -229,9 +225,7 @@ async def test_a_worker_that_takes_too_much_memory_is_ended(desk: Desk) -> None:
     assert "resources.worker_memory = 1 MiB" in report.error
 
 
-async def test_a_worker_that_cannot_start_fails_the_job_retryably(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_worker_that_cannot_start_fails_the_job_retryably(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", str(desk.folder / "absent"))
     job_ = job(SLOW, FILE)
     desk.runner.submit(job_)
@@ -241,9 +235,7 @@ async def test_a_worker_that_cannot_start_fails_the_job_retryably(
 
 
 @pytest.mark.processes
-async def test_a_plugin_that_never_awaits_loses_its_worker(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_plugin_that_never_awaits_loses_its_worker(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.execution.runner.GRACE", 0.5)
     source = {"plugin": "heavy", "total": 100, "size": 10, "spin_at": 50}
     job_ = job(source, FILE, spec={"limits": {"timeout": 1}})
@@ -290,9 +282,7 @@ async def test_a_web_source_is_read_in_a_worker(desk: Desk) -> None:
         assert (await desk.ended(job_.key)).state == "done"
     assert desk.written() == [1, 2]
 
-    refused = named(
-        job({"plugin": "http", "url": "http://169.254.169.254/"}, {**FILE, "path": "x"}), "refused"
-    )
+    refused = named(job({"plugin": "http", "url": "http://169.254.169.254/"}, {**FILE, "path": "x"}), "refused")
     desk.runner.submit(refused)
     report = await desk.ended(refused.key)
     assert (report.state, report.code, report.retryable) == ("failed", "network", False)

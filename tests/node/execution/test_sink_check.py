@@ -33,9 +33,7 @@ def decide(
     """Return the code of the conflict for the run "r3" and a sink whose last run is `run`."""
     made = job(spec={"name": "orders"}, key=JobKey("task", "r3", kind), mode=mode)
     history = SinkHistory(run=run, lists_old_runs=lists_old_runs)
-    conflict = find_conflict(
-        made, decode(made.spec), past, SinkFacts(history=history, identity=identity, **facts)
-    )
+    conflict = find_conflict(made, decode(made.spec), past, SinkFacts(history=history, identity=identity, **facts))
     return "" if conflict is None else conflict.code
 
 

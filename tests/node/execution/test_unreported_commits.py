@@ -106,9 +106,7 @@ async def test_a_sink_that_has_nothing_is_filled_from_the_start(bench: Bench, st
     assert held.all() == list(range(1, 10))
 
 
-@pytest.mark.parametrize(
-    ("field", "known", "state"), [("n", None, "done"), ("m", None, "failed"), ("m", 5, "done")]
-)
+@pytest.mark.parametrize(("field", "known", "state"), [("n", None, "done"), ("m", None, "failed"), ("m", 5, "done")])
 async def test_an_incremental_run_without_a_cursor_value_is_not_published(
     bench: Bench, store: Stores, field: str, known: int | None, state: str
 ) -> None:

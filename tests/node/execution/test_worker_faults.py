@@ -91,9 +91,7 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     await made.runner.close()
 
 
-@pytest.mark.parametrize(
-    "fault", [{"fault": "backtrack"}, {"fault": "crash"}, {"fault": "crash", "seconds": 0.9}]
-)
+@pytest.mark.parametrize("fault", [{"fault": "backtrack"}, {"fault": "crash"}, {"fault": "crash", "seconds": 0.9}])
 async def test_only_the_faulty_task_of_a_shared_worker_is_blamed(node: Node, fault: dict[str, Any]) -> None:
     node.submit("before", **MEDIUM)
     node.submit("faulty", **fault)
@@ -106,9 +104,7 @@ async def test_only_the_faulty_task_of_a_shared_worker_is_blamed(node: Node, fau
     assert node.most_processes == 1
 
 
-@pytest.mark.parametrize(
-    ("fault", "drain"), [("backtrack", False), ("ignore-cancel", False), ("ignore-cancel", True)]
-)
+@pytest.mark.parametrize(("fault", "drain"), [("backtrack", False), ("ignore-cancel", False), ("ignore-cancel", True)])
 async def test_a_worker_that_ignores_a_stop_is_killed(
     node: Node, monkeypatch: pytest.MonkeyPatch, fault: str, *, drain: bool
 ) -> None:
@@ -125,9 +121,7 @@ async def test_a_worker_that_ignores_a_stop_is_killed(
     await node.assert_complete("innocent", 60)
 
 
-async def test_the_worker_of_an_abandoned_trial_is_killed(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_the_worker_of_an_abandoned_trial_is_killed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watchdog, "HANG_CPU", 1e9)
     monkeypatch.setattr(watchdog, "STOP_GRACE", 0.5)
     source = {"plugin": "faulty", "fault": "backtrack", "pid_file": "try.pid"}
@@ -240,9 +234,7 @@ async def test_a_turn_does_not_end_before_the_worker_has_started(node: Node) -> 
     await node.assert_complete("second", 10)
 
 
-async def test_a_tenant_gives_up_its_second_worker_at_once(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_tenant_gives_up_its_second_worker_at_once(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_pool, "TIME_SLICE", 1e9)
     node.runner._pool._size = 2
     node.submit("first", "a", **ENDLESS)

@@ -93,9 +93,7 @@ class Mesh:
             node.membership.propose(nodes[0].membership.join_address)
         await self.whole()
         told = {node.id for node in nodes}
-        await until(
-            lambda: all(told <= {node.id, *(c[0] for c in node.changes)} for node in nodes), "all told"
-        )
+        await until(lambda: all(told <= {node.id, *(c[0] for c in node.changes)} for node in nodes), "all told")
         return nodes
 
     async def whole(self) -> None:

@@ -68,9 +68,7 @@ async def hello_through(kind: type[Relay]) -> Relay:
         server = await asyncio.start_server(relay, "127.0.0.1", 0)
         async with server:
             address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-            answer = await introduce(
-                member.context, address, cluster=member.cluster, pair=keys.pair, me=entry(keys)
-            )
+            answer = await introduce(member.context, address, cluster=member.cluster, pair=keys.pair, me=entry(keys))
         await relay.close()
     assert answer.server == entry(member.keys)
     return relay

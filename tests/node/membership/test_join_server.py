@@ -221,9 +221,7 @@ async def test_after_a_rotation_only_the_new_key_opens(member: Member) -> None:
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:0", "[::1]:0", "[::]:0"])
 async def test_a_rotation_keeps_the_port(member: Member, bind: str) -> None:
-    server = JoinServer(
-        member.context, bind=bind, records=JoinRecords(member.ring, member.roster, member.join_tokens)
-    )
+    server = JoinServer(member.context, bind=bind, records=JoinRecords(member.ring, member.roster, member.join_tokens))
     address = server.bound_address
     member.ring.rotate()
     server.rekey()
@@ -232,9 +230,7 @@ async def test_a_rotation_keeps_the_port(member: Member, bind: str) -> None:
     server.start(member.house)
     await bound_again(server)
     try:
-        await introduce(
-            member.context, local, cluster=member.ring.current, pair=newcomer.pair, me=entry(newcomer)
-        )
+        await introduce(member.context, local, cluster=member.ring.current, pair=newcomer.pair, me=entry(newcomer))
         assert server.bound_address == address
     finally:
         server.close()

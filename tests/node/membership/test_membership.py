@@ -110,9 +110,7 @@ async def test_no_old_messages_wait_for_a_dead_member(mesh: Mesh) -> None:
     await mesh.stop("n2")
     await until(lambda: here.sees(gone) is State.DEAD, "one dead")
     await mesh.stop("n1")
-    await until(
-        lambda: here.sees(other) is State.DEAD, "the other dead, of which the first is told for a while"
-    )
+    await until(lambda: here.sees(other) is State.DEAD, "the other dead, of which the first is told for a while")
     await asyncio.sleep(1.5 * SwimConfig.local().reconnect_interval)  # so that it is sought once
     heard: list[bytes] = []
     with gated(gone.roster) as context:

@@ -51,9 +51,7 @@ def test_an_admitted_node_that_no_member_reaches_warns() -> None:
         assert not check.met
     check.check(100.0 + ALONE_AFTER, others=0, why=WHY, welcomed="10.0.0.1:8703")
     assert check.warning is not None
-    assert check.warning.startswith(
-        "10.0.0.1:8703 has admitted this node, but no member can reach it at 10.0."
-    )
+    assert check.warning.startswith("10.0.0.1:8703 has admitted this node, but no member can reach it at 10.0.")
     assert "mesh.advertise" in check.warning
     check.check(120.0, others=1, why={}, welcomed="10.0.0.1:8703")
     assert check.warning is None
@@ -68,9 +66,7 @@ def test_a_revoked_node_warns_once_with_the_remedy() -> None:
         for second in range(30):
             check.check(2.0 + second, others=0, why={}, refusing=["b", "c"])
             assert check.warning is not None
-            assert check.warning.startswith(
-                "the other members (b, c) refuse this node's key: it was probably revoked"
-            )
+            assert check.warning.startswith("the other members (b, c) refuse this node's key: it was probably revoked")
             assert "`collect token readmit-node NAME`" in check.warning
     assert len(told) == 1
     check.check(60.0, others=1, why={}, refusing=["c"])

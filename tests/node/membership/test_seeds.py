@@ -49,9 +49,7 @@ class Server(asyncio.DatagramProtocol):
 
 @pytest.fixture
 async def server() -> AsyncIterator[tuple[Server, dns.asyncresolver.Resolver]]:
-    transport, server = await asyncio.get_running_loop().create_datagram_endpoint(
-        Server, local_addr=("127.0.0.1", 0)
-    )
+    transport, server = await asyncio.get_running_loop().create_datagram_endpoint(Server, local_addr=("127.0.0.1", 0))
     resolver = dns.asyncresolver.Resolver(configure=False)
     resolver.nameservers = ["127.0.0.1"]
     resolver.port = transport.get_extra_info("sockname")[1]

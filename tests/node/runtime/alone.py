@@ -42,9 +42,7 @@ class LoneNode:
             client_id=lambda: rng.getrandbits(52), sharded=lambda _: True,
             load_archived=self.storage.batches.load, founded=True,
         )  # fmt: skip
-        self.driver = CoreDriver(
-            self.core, self.storage, Pace(), send=partial(wire.send, A), on_notice=lambda _: None
-        )
+        self.driver = CoreDriver(self.core, self.storage, Pace(), send=partial(wire.send, A), on_notice=lambda _: None)
         wire.nodes[A] = self.driver.rpc
         self.driver.load(data)
 

@@ -48,11 +48,7 @@ class Handlers:
 
     @handles
     async def fail(self, call: Refusing | Failing) -> None:
-        raise (
-            refuse(503, "busy", "not now", retry_after=7.0)
-            if isinstance(call, Refusing)
-            else ZeroDivisionError
-        )
+        raise (refuse(503, "busy", "not now", retry_after=7.0) if isinstance(call, Refusing) else ZeroDivisionError)
 
     @handles
     async def echo(self, call: Echo) -> Shapes:

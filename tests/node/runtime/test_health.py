@@ -61,9 +61,7 @@ def test_a_slow_node_keeps_its_slots_while_most_others_are_slow() -> None:
     assert checked(fitness, LOOP, start=0.0, end=20.0, others_fit=False) == ""
     checked(fitness, LOOP, start=20.1, end=26.0)
     assert fitness.reason == "late"
-    assert checked(fitness, LOOP, start=26.1, end=26.1, others_fit=False) == "", (
-        "the others are worse off now"
-    )
+    assert checked(fitness, LOOP, start=26.1, end=26.1, others_fit=False) == "", "the others are worse off now"
 
 
 @pytest.mark.parametrize(

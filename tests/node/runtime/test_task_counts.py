@@ -33,9 +33,7 @@ def counts(compactor: Compactor) -> TaskCounts:
     return TaskCounts(compactor.core, compactor.batches.archive.counts)
 
 
-async def test_every_task_is_counted_in_its_state(
-    desk: Desk, compactor: Compactor, counts: TaskCounts
-) -> None:
+async def test_every_task_is_counted_in_its_state(desk: Desk, compactor: Compactor, counts: TaskCounts) -> None:
     expected = Counter({("sales", "succeeded"): 7})
     expected.update(("t", state_of(desk, task)) for task in await ids(desk, compactor))
     assert len(expected) > 6

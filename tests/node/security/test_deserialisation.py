@@ -30,9 +30,7 @@ def reaches(source: str) -> list[str]:
     found = []
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import | ast.ImportFrom):
-            names = (
-                [alias.name for alias in node.names] if isinstance(node, ast.Import) else [node.module or ""]
-            )
+            names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else [node.module or ""]
             found += [f"line {node.lineno}: {name}" for name in names if name.split(".")[0] in MODULES]
         elif isinstance(node, ast.Call):
             called = ast.unparse(node.func)
@@ -44,9 +42,7 @@ def reaches(source: str) -> list[str]:
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_no_module_turns_bytes_into_code(package: str) -> None:
-    wrong = [
-        f"{path.name}: {hit}" for path in (ROOT / package).rglob("*.py") for hit in reaches(path.read_text())
-    ]
+    wrong = [f"{path.name}: {hit}" for path in (ROOT / package).rglob("*.py") for hit in reaches(path.read_text())]
     assert not wrong, "\n".join(wrong)
 
 

@@ -54,9 +54,7 @@ def merged(*parts: list[JoinTokenRecord]) -> JoinTokens:
 
 
 @given(LISTS, LISTS)
-def test_merging_does_not_depend_on_order_or_repetition(
-    a: list[JoinTokenRecord], b: list[JoinTokenRecord]
-) -> None:
+def test_merging_does_not_depend_on_order_or_repetition(a: list[JoinTokenRecord], b: list[JoinTokenRecord]) -> None:
     assert merged(a, b).encode() == merged(b, a).encode() == merged(a, b, a).encode()
     assert merged(merged(a).all(NOW), b).encode() == merged(a, merged(b).all(NOW)).encode()
 
@@ -232,9 +230,7 @@ def test_a_forger_cannot_use_up_the_generations_of_keys() -> None:
             told(ring.current.generation + ahead, now)
     assert MAX_AHEAD < ring.current.generation <= 11 * MAX_AHEAD
     key = ring.rotate()
-    assert ring.join(ClusterKey(b"\xff" * 32, key.generation + 1, mesh).packed(), now), (
-        "the next one comes at once"
-    )
+    assert ring.join(ClusterKey(b"\xff" * 32, key.generation + 1, mesh).packed(), now), "the next one comes at once"
 
 
 def test_a_long_revocation_list_is_sent_before_the_key() -> None:
@@ -267,9 +263,7 @@ def test_a_token_record_that_would_outgrow_its_bounds_is_refused() -> None:
     held.check(NOW)
 
 
-@pytest.mark.parametrize(
-    "facts", [{"issuer": "i" * 65}, {"issuer": "\N{SNOWMAN}"}, {"used": (("n" * 65, 1),)}]
-)
+@pytest.mark.parametrize("facts", [{"issuer": "i" * 65}, {"issuer": "\N{SNOWMAN}"}, {"used": (("n" * 65, 1),)}])
 def test_the_ids_in_a_token_record_are_bounded(facts: dict[str, Any]) -> None:
     side = Side(NEWCOMERS)
     join_token, _ = side.join_tokens.issue(uses=1, life=60, issuer=NodeId("i"), now=NOW)

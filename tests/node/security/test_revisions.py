@@ -29,6 +29,4 @@ def test_only_different_values_of_one_key_conflict() -> None:
     change(one, "a", both=b"1", same=b"1", own=b"1")
     change(other, "b", both=b"2", same=b"1")
     one.join(other.ordered, 0)
-    assert [(each.key, each.lost.node, each.won.node) for each in conflicts(one.ordered)] == [
-        ("both", "a", "b")
-    ]
+    assert [(each.key, each.lost.node, each.won.node) for each in conflicts(one.ordered)] == [("both", "a", "b")]

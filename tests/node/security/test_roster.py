@@ -27,9 +27,7 @@ LISTS = st.lists(ENTRIES, max_size=12)
 
 
 @given(LISTS, LISTS, LISTS)
-def test_merging_is_commutative_associative_idempotent(
-    a: list[Entry], b: list[Entry], c: list[Entry]
-) -> None:
+def test_merging_is_commutative_associative_idempotent(a: list[Entry], b: list[Entry], c: list[Entry]) -> None:
     def merged(*parts: list[Entry]) -> bytes:
         roster = Roster()
         for part in parts:

@@ -53,9 +53,7 @@ def merged(*parts: list[AccessTokenRecord]) -> AccessTokens:
 def test_merging_does_not_depend_on_order_or_repetition(
     a: list[AccessTokenRecord], b: list[AccessTokenRecord], c: list[AccessTokenRecord]
 ) -> None:
-    assert (
-        merged(a, b, c).encode() == merged(c, a, b, a).encode() == merged(a, merged(b, c).all(NOW)).encode()
-    )
+    assert merged(a, b, c).encode() == merged(c, a, b, a).encode() == merged(a, merged(b, c).all(NOW)).encode()
 
 
 @given(LISTS, LISTS)

@@ -84,9 +84,7 @@ def test_range_bounds_become_instants_in_utc() -> None:
 def test_a_sink_with_a_key_upserts_if_it_can() -> None:
     spec = check({"sink": {"plugin": "store", "path": "a", "key": ["id"]}})
     assert [sink["mode"] for sink in spec.sink] == ["upsert"]
-    assert (
-        "cannot recognise records" in errors({"sink": {"plugin": "log", "key": ["id"]}})["/sink/key"].message
-    )
+    assert "cannot recognise records" in errors({"sink": {"plugin": "log", "key": ["id"]}})["/sink/key"].message
 
 
 @pytest.mark.parametrize(("mode", "stored"), [("full", "append"), ("range", None)])
@@ -260,8 +258,7 @@ def test_a_source_that_continues_needs_no_field() -> None:
     assert check(queue).incremental is None
     found = errors({**queue, "incremental": {"field": "id"}})
     assert (
-        found["/incremental"].message
-        == "has no meaning for this source: each run continues where the last one ended"
+        found["/incremental"].message == "has no meaning for this source: each run continues where the last one ended"
     )
 
 
@@ -326,9 +323,7 @@ def test_a_placed_task_may_name_roots_of_elsewhere() -> None:
 
 
 def test_a_task_has_a_size() -> None:
-    assert (
-        "bytes" in errors({"source": {"plugin": "files", "path": "a", "delimiter": "x" * 70000}})[""].message
-    )
+    assert "bytes" in errors({"source": {"plugin": "files", "path": "a", "delimiter": "x" * 70000}})[""].message
 
 
 @pytest.mark.parametrize("line", [b"", b"{", b"[" * 100_000, b'"\xff"', b"{}{}", b"nul"])
@@ -350,8 +345,7 @@ PLUGGED = st.fixed_dictionaries(
 SECTIONS = st.fixed_dictionaries(
     {},
     optional={
-        name: JSON
-        | st.sampled_from(["5s", "month", "2013-01-01", "9999-12-31T23:59:59-23:00", "50/s", "64MiB", 1e308])
+        name: JSON | st.sampled_from(["5s", "month", "2013-01-01", "9999-12-31T23:59:59-23:00", "50/s", "64MiB", 1e308])
         for name in (
             "field",
             "from",
@@ -404,9 +398,7 @@ def test_any_json_is_a_task_or_has_errors(value: Any) -> None:
 
 
 @settings(deadline=None)
-@given(
-    st.sampled_from(["full", "range", "incremental"]), st.integers(0, 9), st.booleans(), st.text(max_size=5)
-)
+@given(st.sampled_from(["full", "range", "incremental"]), st.integers(0, 9), st.booleans(), st.text(max_size=5))
 def test_the_canonical_form_is_a_fixed_point(mode: str, priority: int, keyed: bool, delimiter: str) -> None:
     value = {
         **GOOD,
@@ -431,9 +423,7 @@ def test_only_the_first_hundred_errors_are_listed() -> None:
         for function in ("node.spec.problems.nearest", "plugins.option_decoding.find_nearest_name"):
             patch.setattr(function, lambda word, _words: looked.append(word))
         assert len(errors(many)) == 100
-        many = {
-            f"k{number}": 1 for number in range(2000)
-        }  # the options of a larger task are not checked at all
+        many = {f"k{number}": 1 for number in range(2000)}  # the options of a larger task are not checked at all
         assert len(errors({"source": {"plugin": "api", **many}})) == 100
         assert len(errors({"sink": [{"plugin": "log", **many}] * 3})) == 100
     assert len(looked) <= 600, "three specs, each checked twice"

@@ -25,9 +25,7 @@ from node.spec.credentials import warnings
         ({"dsn": "postgresql://ann:abc123@db/shop"}, "source.dsn", 'password = {secret = "NAME"}'),
     ],
 )
-def test_a_plain_credential_is_warned_of_and_not_repeated(
-    options: dict[str, Any], place: str, remedy: str
-) -> None:
+def test_a_plain_credential_is_warned_of_and_not_repeated(options: dict[str, Any], place: str, remedy: str) -> None:
     for spec in (
         TaskSpec(source={"plugin": "p", **options}, sink=[]),
         TaskSpec(source={"plugin": "p"}, sink=[{"plugin": "q", **options}]),

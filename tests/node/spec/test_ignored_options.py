@@ -22,9 +22,7 @@ SINCE = {"params": {"from": "{since}"}}
 
 
 def make_checker() -> SpecChecker:
-    return SpecChecker(
-        REGISTRY, SpecContext(roots={"default": True}, nodes=frozenset(), secrets=frozenset({"KEY"}))
-    )
+    return SpecChecker(REGISTRY, SpecContext(roots={"default": True}, nodes=frozenset(), secrets=frozenset({"KEY"})))
 
 
 def make_task(changes: dict[str, Any]) -> dict[str, Any]:
@@ -134,9 +132,7 @@ CASES: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
 
 
 @pytest.mark.parametrize(("pointer", "ignored", "change"), CASES, ids=[case[0] for case in CASES])
-def test_an_option_without_effect_is_refused(
-    pointer: str, ignored: dict[str, Any], change: dict[str, Any]
-) -> None:
+def test_an_option_without_effect_is_refused(pointer: str, ignored: dict[str, Any], change: dict[str, Any]) -> None:
     with pytest.raises(InvalidSpec) as refusal:
         make_checker().check_object(make_task(ignored))
     (problem,) = refusal.value.items

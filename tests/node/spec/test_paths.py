@@ -52,8 +52,7 @@ def test_a_sink_path_at_the_length_limit_is_refused(tmp_path: Path) -> None:
     known = msgspec.structs.replace(facts(), folders={"default": str(tmp_path)})
     path = "/".join(["p" * 254] * 16)
     assert (
-        "this node cannot write to"
-        in errors({"sink": {"plugin": "store", "path": path}}, known)["/sink/path"].message
+        "this node cannot write to" in errors({"sink": {"plugin": "store", "path": path}}, known)["/sink/path"].message
     )
 
 
@@ -73,11 +72,7 @@ def test_a_task_does_not_read_its_own_result(source: str, sink: str, *, wrong: b
     known = registry()
     known.add("sink", "jsonl", JsonlSink)
     spec = {"source": {"plugin": "files", "path": source}, "sink": {"plugin": "jsonl", "path": sink}}
-    with (
-        pytest.raises(InvalidSpec, match=r"^/sink/path: lies where the source reads")
-        if wrong
-        else nullcontext()
-    ):
+    with pytest.raises(InvalidSpec, match=r"^/sink/path: lies where the source reads") if wrong else nullcontext():
         SpecChecker(known, facts()).check_object(spec)
 
 

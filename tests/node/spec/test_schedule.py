@@ -68,15 +68,11 @@ def test_next_is_after_and_nothing_lies_between(schedule: str, timezone: str, na
     ),
     st.lists(st.integers(-3_000, 3_000), min_size=2, max_size=12),
 )
-def test_a_cached_instant_equals_a_computed_one(
-    schedule: str, timezone: str, near: str, minutes: list[int]
-) -> None:
+def test_a_cached_instant_equals_a_computed_one(schedule: str, timezone: str, near: str, minutes: list[int]) -> None:
     """In any order, around changes to and from summer time."""
     schedules._found.clear()
     for offset in minutes:
-        after = datetime.fromisoformat(near).replace(tzinfo=UTC) + timedelta(
-            minutes=offset, seconds=offset % 7
-        )
+        after = datetime.fromisoformat(near).replace(tzinfo=UTC) + timedelta(minutes=offset, seconds=offset % 7)
         assert next_instant(schedule, timezone, after) == schedules._next_in_cron(schedule, timezone, after)
 
 

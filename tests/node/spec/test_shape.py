@@ -19,9 +19,7 @@ HTTP = {"plugin": "http", "url": "https://example.org/"}
 
 
 def line(rest: Any = (), **source: Any) -> bytes:
-    return msgspec.json.encode(
-        {"source": {"plugin": "bench", **source}, "sink": {"plugin": "discard"}, **dict(rest)}
-    )
+    return msgspec.json.encode({"source": {"plugin": "bench", **source}, "sink": {"plugin": "discard"}, **dict(rest)})
 
 
 LINES = [

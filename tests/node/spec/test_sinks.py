@@ -35,8 +35,7 @@ def test_each_sink_becomes_a_task_that_could_have_been_written_by_itself() -> No
     alone = {key: value for key, value in GOOD.items() if key != "sinks"}
     checker = SpecChecker(registry(), facts())
     assert check() == [
-        checker.check_object({**alone, "name": f"sales.{name}", "sink": sink})
-        for name, sink in GOOD["sinks"].items()
+        checker.check_object({**alone, "name": f"sales.{name}", "sink": sink}) for name, sink in GOOD["sinks"].items()
     ]
     assert [task.spec.priority for task in check()] == [7, 7]
 

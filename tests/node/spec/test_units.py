@@ -34,9 +34,7 @@ def test_rate(text: str | float, per_second: float) -> None:
 
 
 @pytest.mark.parametrize("parse", [duration, size, rate])
-@pytest.mark.parametrize(
-    "text", ["", "fast", "-1s", "1/", "10x", "٣s", "1e400", -1, float("nan"), float("inf")]
-)
+@pytest.mark.parametrize("text", ["", "fast", "-1s", "1/", "10x", "٣s", "1e400", -1, float("nan"), float("inf")])
 def test_an_invalid_amount_is_refused_with_the_allowed_forms(parse: object, text: str | float) -> None:
     with pytest.raises(ValueError, match="is not a"):
         parse(text)  # type: ignore[operator]

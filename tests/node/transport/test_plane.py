@@ -28,16 +28,12 @@ from tests.node.transport.strangers import admitted
 class Node:
     """One node with a context, a gate and a plane of its own."""
 
-    def __init__(
-        self, stack: contextlib.ExitStack, keys: NodeKeys, roster: Roster, bind: str = "127.0.0.1:0"
-    ) -> None:
+    def __init__(self, stack: contextlib.ExitStack, keys: NodeKeys, roster: Roster, bind: str = "127.0.0.1:0") -> None:
         self.keys, self.roster = keys, roster
         self.inbox: list[tuple[NodeId, bytes]] = []
         self.refusals: list[NodeId] = []
         self.context = stack.enter_context(gated(roster))
-        self.plane = Plane(
-            self.context, bind=bind, keys=keys, roster=roster, hwm=10, on_refused=self.refusals.append
-        )
+        self.plane = Plane(self.context, bind=bind, keys=keys, roster=roster, hwm=10, on_refused=self.refusals.append)
         stack.callback(self.plane.close)
         self.plane.start(lambda sender, payload: self.inbox.append((sender, payload)))
 
@@ -51,9 +47,7 @@ def stack() -> Iterator[contextlib.ExitStack]:
         yield stack
 
 
-def raw_client(
-    context: SyncContext, node: Node, pair: Pair | None, routing_id: bytes | None = None
-) -> SyncSocket:
+def raw_client(context: SyncContext, node: Node, pair: Pair | None, routing_id: bytes | None = None) -> SyncSocket:
     """A stranger's socket, as anyone on the network can make it."""
     client = context.socket(zmq.DEALER, socket_class=zmq.Socket)
     client.linger = 0
@@ -160,9 +154,7 @@ async def reopened(stack: contextlib.ExitStack, keys: NodeKeys, roster: Roster, 
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-async def test_a_captured_session_that_is_replayed_is_refused(
-    stack: contextlib.ExitStack, *, restarted: bool
-) -> None:
+async def test_a_captured_session_that_is_replayed_is_refused(stack: contextlib.ExitStack, *, restarted: bool) -> None:
     """CURVE has short-term keys: a recorded message decrypts in no other connection."""
     one, other = new_keys(), new_keys()
     node, friend = (Node(stack, keys, listing(one, other)) for keys in (one, other))
@@ -354,9 +346,7 @@ async def test_many_moves_between_two_nodes_of_one_address(stack: contextlib.Exi
 async def test_a_port_in_use_is_an_error(stack: contextlib.ExitStack) -> None:
     keys = new_keys()
     node = Node(stack, keys, listing(keys))
-    with pytest.raises(
-        CannotBind, match=f"cannot listen on {node.plane.bound_address}: .* choose another port"
-    ):
+    with pytest.raises(CannotBind, match=f"cannot listen on {node.plane.bound_address}: .* choose another port"):
         Plane(node.context, bind=node.plane.bound_address, keys=keys, roster=node.roster)
 
 

@@ -26,9 +26,7 @@ def receive(keys: NodeKeys, peer: NodeKeys, pipe: Connection) -> None:
 async def _receive(keys: NodeKeys, peer: NodeKeys, pipe: Connection) -> None:
     roster = listing(keys, peer)
     with gated(roster) as context:
-        plane = Plane(
-            context, bind="127.0.0.1:0", keys=keys, roster=roster, max_message=BULK_MESSAGE, hwm=BULK_HWM
-        )
+        plane = Plane(context, bind="127.0.0.1:0", keys=keys, roster=roster, max_message=BULK_MESSAGE, hwm=BULK_HWM)
         count, began = 0, 0.0
         ended = asyncio.Event()
 
@@ -49,9 +47,7 @@ async def _receive(keys: NodeKeys, peer: NodeKeys, pipe: Connection) -> None:
 async def _send(keys: NodeKeys, peer: NodeKeys, address: str, size: int, seconds: float) -> None:
     roster = listing(keys, peer)
     with gated(roster) as context:
-        plane = Plane(
-            context, bind="127.0.0.1:0", keys=keys, roster=roster, max_message=BULK_MESSAGE, hwm=BULK_HWM
-        )
+        plane = Plane(context, bind="127.0.0.1:0", keys=keys, roster=roster, max_message=BULK_MESSAGE, hwm=BULK_HWM)
         payload, ends = b"x" * size, time.perf_counter() + seconds
         while time.perf_counter() < ends:
             if not plane.send(peer.id, address, payload):

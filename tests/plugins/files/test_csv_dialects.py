@@ -104,9 +104,7 @@ async def test_types_make_numbers_and_dates(tmp_path: Path) -> None:
         {"id": 2, "price": 10, "sold": None, "ok": False, "more": None, "zip": "80331"},
     ]
     assert [type(record["price"]) for record in records] == [float, int]
-    assert rejected == [
-        {"id": "x", "price": "1,5", "sold": "1.2.2024", "ok": "maybe", "more": "1", "zip": "1"}
-    ]
+    assert rejected == [{"id": "x", "price": "1,5", "sold": "1.2.2024", "ok": "maybe", "more": "1", "zip": "1"}]
 
 
 @pytest.mark.parametrize(

@@ -27,9 +27,7 @@ def options(**changes: Any) -> CsvOptions:
 async def gather(folder: Path, data: bytes, **changes: Any) -> tuple[list[Any], list[Any]]:
     (folder / "x.csv").write_bytes(data)
     shards = changes.pop("shards", 3)
-    _, records, rejected = await collected(
-        CsvSource, options(**changes), folder, full(hints={"shards": shards})
-    )
+    _, records, rejected = await collected(CsvSource, options(**changes), folder, full(hints={"shards": shards}))
     return records, rejected
 
 
@@ -122,9 +120,7 @@ async def test_what_cannot_be_read_is_set_aside_with_its_place(tmp_path: Path) -
     assert "x.csv, up to byte" in rejected[1].reason
 
 
-async def test_a_field_without_end_is_one_dead_letter(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_field_without_end_is_one_dead_letter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("plugins.files.formats.csv_reader.WIDEST", 1000)
     data = b"a,b\n1,2\n" + b"3," + b"x" * 2000 + b"\n4,5\n"
     records, rejected = await gather(tmp_path, data, shards=1)
@@ -222,9 +218,7 @@ async def test_what_is_wrong_is_said(tmp_path: Path, changes: Any, mode: Any, pa
 async def test_a_header_with_a_name_twice_is_read_with_other_names(tmp_path: Path) -> None:
     with pytest.raises(Permanent, match='names a twice; set header = "skip"'):
         await gather(tmp_path, b"a,b,a\n1,2,3\n")
-    records, rejected = await gather(
-        tmp_path, b"a,b,a\n1,2,3\n4,5,6\n", header="skip", columns=["a", "b", "c"]
-    )
+    records, rejected = await gather(tmp_path, b"a,b,a\n1,2,3\n4,5,6\n", header="skip", columns=["a", "b", "c"])
     assert records == [{"a": "1", "b": "2", "c": "3"}, {"a": "4", "b": "5", "c": "6"}]
     assert not rejected
 
@@ -284,9 +278,7 @@ async def test_limits_of_a_batch_are_kept(tmp_path: Path) -> None:
 @needs_data
 @pytest.mark.slow
 async def test_flights_by_month_are_all_flights() -> None:
-    request = full(
-        mode="range", range=Range(field="time_hour", from_="2013-01-01", to="2014-02-01", step="month")
-    )
+    request = full(mode="range", range=Range(field="time_hour", from_="2013-01-01", to="2014-02-01", step="month"))
     plans, records, rejected = await collected(CsvSource, options(path="flights.csv.zip"), DATA, request)
     with zipfile.ZipFile(DATA / "flights.csv.zip") as archive:
         source = list(csv.DictReader(io.TextIOWrapper(archive.open("flights.csv"), "utf-8", newline="")))
@@ -300,9 +292,7 @@ async def test_flights_by_month_are_all_flights() -> None:
 @needs_data
 @pytest.mark.parametrize("name", ["airlines", "airports", "planes", "weather"])
 async def test_real_files_in_shards(name: str) -> None:
-    plans, records, rejected = await collected(
-        CsvSource, options(path=f"{name}.csv"), DATA, full(hints={"shards": 5})
-    )
+    plans, records, rejected = await collected(CsvSource, options(path=f"{name}.csv"), DATA, full(hints={"shards": 5}))
     with (DATA / f"{name}.csv").open(newline="") as file:
         source = list(csv.DictReader(file))
     assert len(plans) > 1
@@ -320,7 +310,5 @@ async def test_a_slice_reads_where_its_rows_are(tmp_path: Path) -> None:
     read = sum(end - start for plan in plans for _, start, end in parts_of(plan) if start is not None and end)
     assert read < 100 * (tmp_path / "series.csv").stat().st_size  # of 500 times, if each read all
     context = CollectContext(request=request, shard=plans[250])
-    found = [
-        (row["place"][0], row["n"]) async for batch in collector.collect(context) for row in batch.records
-    ]
+    found = [(row["place"][0], row["n"]) async for batch in collector.collect(context) for row in batch.records]
     assert found == [(place, number) for place in "abcd" for number in ("500", "501")]

@@ -18,9 +18,7 @@ from plugins.option_decoding import OptionErrors, decode_options
 from tests.plugins.files.test_file_sinks import R1, R2, R3, batch, made
 
 
-async def collect(
-    base: Path, kind: Any, *runs: list[dict[str, Any]], replaces: bool = False, **options: Any
-) -> None:
+async def collect(base: Path, kind: Any, *runs: list[dict[str, Any]], replaces: bool = False, **options: Any) -> None:
     """Each run in two shards, published one after the other."""
     for name, rows in zip((R1, R2, R3), runs, strict=False):
         await store(base, kind, name, rows, **options)
@@ -37,14 +35,10 @@ async def store(base: Path, kind: Any, run: str, rows: list[dict[str, Any]], **o
         await sink.shutdown()
 
 
-async def publish(
-    base: Path, kind: Any, run: str, records: int, *, replaces: bool = False, **options: Any
-) -> None:
+async def publish(base: Path, kind: Any, run: str, records: int, *, replaces: bool = False, **options: Any) -> None:
     sink = await made(base, kind, **options)
     try:
-        await sink.publish(
-            RunSummary(task="t", run=run, shards=("0", "1"), replaces=replaces, records=records)
-        )
+        await sink.publish(RunSummary(task="t", run=run, shards=("0", "1"), replaces=replaces, records=records))
     finally:
         await sink.shutdown()
 
@@ -144,9 +138,7 @@ async def test_records_go_to_the_folder_of_their_values(tmp_path: Path) -> None:
 
 
 async def test_empty_partitions_go_with_the_run_that_filled_them(tmp_path: Path) -> None:
-    await collect(
-        tmp_path, CsvSink, [{"a": 1}, {"a": 2}], [{"a": 2}], path="out", partition=["a"], replaces=True
-    )
+    await collect(tmp_path, CsvSink, [{"a": 1}, {"a": 2}], [{"a": 2}], path="out", partition=["a"], replaces=True)
     assert [path.name for path in (tmp_path / "out").iterdir() if path.name[0] not in "._"] == ["a=2"]
 
 
@@ -161,9 +153,7 @@ async def test_more_partitions_than_open_files(tmp_path: Path, monkeypatch: pyte
 async def test_a_partition_with_too_many_values(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(partitions, "MOST_FOLDERS", 10)
     with pytest.raises(Permanent, match="partition id makes more than 10 folders; choose"):
-        await collect(
-            tmp_path, JsonlSink, [{"id": number} for number in range(30)], path="out", partition=["id"]
-        )
+        await collect(tmp_path, JsonlSink, [{"id": number} for number in range(30)], path="out", partition=["id"])
 
 
 @pytest.mark.parametrize(
@@ -174,9 +164,7 @@ async def test_a_partition_with_too_many_values(tmp_path: Path, monkeypatch: pyt
         ("a:day", "soon", "'soon' is not a time"),
     ],
 )
-async def test_a_record_that_fits_into_no_folder_is_refused(
-    tmp_path: Path, field: str, value: Any, told: str
-) -> None:
+async def test_a_record_that_fits_into_no_folder_is_refused(tmp_path: Path, field: str, value: Any, told: str) -> None:
     with pytest.raises(RecordError, match=told):
         await collect(tmp_path, JsonlSink, [{"a": value}], path="out", partition=[field])
 

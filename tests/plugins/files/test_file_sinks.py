@@ -46,9 +46,7 @@ def batch(rows: list[dict[str, Any]], start: Any, end: Any) -> Batch:
     return Batch(stream="", records=rows, start=start, end=end)
 
 
-async def run_of(
-    base: Path, run: str, rows: list[dict[str, Any]], *, replaces: bool = False, **context: Any
-) -> None:
+async def run_of(base: Path, run: str, rows: list[dict[str, Any]], *, replaces: bool = False, **context: Any) -> None:
     sink = await opened(base, run, mode="replace" if replaces else "append", **context)
     await sink.write(batch(rows, None, len(rows)))
     await sink.commit(None, Checkpoint(len(rows)))
@@ -297,9 +295,7 @@ def _race(base: str, seed: int, go: Any) -> None:
         chance = random.Random(seed)
         while True:
             sink = await made(Path(base))
-            position = (
-                await sink.open(SinkContext(task="t", run=R1, shard="0", token=(1, f"n{seed}", 1)))
-            ).position
+            position = (await sink.open(SinkContext(task="t", run=R1, shard="0", token=(1, f"n{seed}", 1)))).position
             try:
                 while (position or 0) < 30:
                     end = min((position or 0) + chance.randint(1, 4), 30)
@@ -340,9 +336,7 @@ async def test_csv_columns_stay_what_they_were(tmp_path: Path) -> None:
     await sink.write(batch([{"a": 1, "b": None}, {"c": [1, {"x": True}], "a": "q,\n"}], None, 2))
     await sink.commit(None, Checkpoint(2))
     sink = await again()
-    with pytest.raises(
-        RecordError, match="without a column: d; list all columns in the sink's option columns"
-    ):
+    with pytest.raises(RecordError, match="without a column: d; list all columns in the sink's option columns"):
         await sink.write(batch([{"a": 3, "d": 1}], 2, 3))
     await sink.write(batch([{"c": True, "a": 3}], 2, 3))
     await sink.commit(2, Checkpoint(3))
@@ -355,9 +349,7 @@ async def test_csv_columns_stay_what_they_were(tmp_path: Path) -> None:
 
 
 async def test_csv_is_read_as_it_was_whatever_is_in_it(tmp_path: Path) -> None:
-    rows = [
-        {"a\rb": text, "last": text} for text in ("x\ry", "x\r", "\r", "a\nb", "\r\n", 'q"', ",", "", "z")
-    ]
+    rows = [{"a\rb": text, "last": text} for text in ("x\ry", "x\r", "\r", "a\nb", "\r\n", 'q"', ",", "", "z")]
     sink = await made(tmp_path, CsvSink)
     await sink.open(SinkContext(task="t", run=R1, shard="0"))
     await sink.write(batch(rows, None, 9))

@@ -16,9 +16,7 @@ from tests.plugins.sample_data import collected, full
 ROWS = [{"id": 1, "more": {"a": [1, None]}}, {"id": 2, "more": "ü]}"}]
 
 
-async def gather(
-    folder: Path, data: bytes, name: str = "x.json", **options: Any
-) -> tuple[list[Any], list[Any]]:
+async def gather(folder: Path, data: bytes, name: str = "x.json", **options: Any) -> tuple[list[Any], list[Any]]:
     (folder / name).write_bytes(data)
     chosen = JsonSource.Options(path=name, **options)
     _, records, rejected = await collected(JsonSource, chosen, folder, full(hints={"shards": 4}))
@@ -56,9 +54,7 @@ async def test_objects_within_objects(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 async def test_numbers_stay_exact(tmp_path: Path) -> None:
-    records, _ = await gather(
-        tmp_path, b'[{"a": 18446744073709551617, "b": 0.1234567890123456789, "c": 0.5}]'
-    )
+    records, _ = await gather(tmp_path, b'[{"a": 18446744073709551617, "b": 0.1234567890123456789, "c": 0.5}]')
     assert [str(value) for value in records[0].values()] == [
         "18446744073709551617",
         "0.1234567890123456789",

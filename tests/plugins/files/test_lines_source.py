@@ -15,9 +15,7 @@ LOG = b'10.0.0.1 - - [31/Jan/2024:23:59:59 +0000] "GET /"\n\n10.0.0.2 - - [01/Fe
 PATTERN = r"(?P<ip>\S+) \S+ \S+ \[(?P<at>[^]]+)\] .*"
 
 
-async def gather(
-    folder: Path, data: bytes, request: Any = None, **options: Any
-) -> tuple[list[Any], list[Any]]:
+async def gather(folder: Path, data: bytes, request: Any = None, **options: Any) -> tuple[list[Any], list[Any]]:
     (folder / "x.log").write_bytes(data)
     chosen = decode_options(LinesSource.Options, {"path": "x.log", **options})
     _, records, rejected = await collected(LinesSource, chosen, folder, request or full(hints={"shards": 2}))
@@ -55,9 +53,7 @@ async def test_a_binary_file_is_no_log(tmp_path: Path) -> None:
         await gather(tmp_path, b"\x7fELF\x02\x01\x01")
 
 
-@pytest.mark.parametrize(
-    ("pattern", "told"), [("(", "not a regular expression"), (r"(\d+)", "no named group")]
-)
+@pytest.mark.parametrize(("pattern", "told"), [("(", "not a regular expression"), (r"(\d+)", "no named group")])
 def test_a_pattern_that_cannot_be(pattern: str, told: str) -> None:
     with pytest.raises(OptionErrors, match=told):
         decode_options(LinesSource.Options, {"path": "x", "pattern": pattern})

@@ -29,9 +29,7 @@ async def read(collector: CsvSource, plan: ShardPlan) -> list[Any]:
 
 
 @pytest.mark.parametrize("path", ["in/*.csv", "*/?.csv", "**/*.csv", "default:in/*.csv"])
-async def test_no_shard_looks_through_all_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str
-) -> None:
+async def test_no_shard_looks_through_all_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
     (tmp_path / "in").mkdir()
     names = [chr(ord("A") + number) for number in range(MANY)]
     for name in names:

@@ -50,9 +50,7 @@ class Task:
                 self.dropped += batch.dropped
                 if request.since is not None:
                     values = (record[request.since.field] for record in batch.records)
-                    self._high = self._high.include_values(
-                        values if batch.max_cursor is None else [batch.max_cursor]
-                    )
+                    self._high = self._high.include_values(values if batch.max_cursor is None else [batch.max_cursor])
         return found
 
 
@@ -148,9 +146,7 @@ async def test_without_a_field_a_replaced_file_is_read_again(tmp_path: Path) -> 
     assert await task.run() == ["0", "1", "2"]
 
 
-async def test_a_line_that_is_being_written_waits_for_its_end(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_line_that_is_being_written_waits_for_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file, task = tmp_path / "a.csv", Task(tmp_path, path="a.csv")
     write(file, "id,town\n1,Ulm\n2,Bo")
     assert await task.run() == ["1"]
@@ -194,9 +190,7 @@ async def test_a_part_that_is_missing_is_collected_once(tmp_path: Path) -> None:
     write(tmp_path / "a.csv", "id,at\n1,5\n2,15\n")
     assert await task.again(Range(field="at", from_=0, to=10)) == ["1"]
     write(tmp_path / "b.csv", "id,at\n3,6\n4,16\n")
-    wanted = full(
-        mode="range", range=Range(field="at", from_=0, to=20), ranges=[(10, 20)], source_state=task._notes
-    )
+    wanted = full(mode="range", range=Range(field="at", from_=0, to=20), ranges=[(10, 20)], source_state=task._notes)
     assert sorted(await task._collect(wanted)) == ["2", "3", "4"]
 
 

@@ -28,9 +28,7 @@ SPARK = "int96_from_spark.parquet"
 
 async def read(file: Path, shards: int = 1) -> list[Any]:
     options = ParquetSource.Options(path=file.name)
-    _, records, rejected = await collected(
-        ParquetSource, options, file.parent, full(hints={"shards": shards})
-    )
+    _, records, rejected = await collected(ParquetSource, options, file.parent, full(hints={"shards": shards}))
     assert not rejected
     return records
 
@@ -137,9 +135,7 @@ async def test_generated_files_keep_their_values(
     monkeypatch.setattr("plugins.files.formats.parquet.ROWS", 17)
     chance = random.Random(seed)
     columns = [generate_column(chance, 3) for _ in range(25)]
-    table = pa.table(
-        {f"c.{n}": pa.array([make() for _ in range(100)], kind) for n, (kind, make) in enumerate(columns)}
-    )
+    table = pa.table({f"c.{n}": pa.array([make() for _ in range(100)], kind) for n, (kind, make) in enumerate(columns)})
     pq.write_table(table, tmp_path / "x.parquet", row_group_size=40, use_deprecated_int96_timestamps=int96)
     assert await read(tmp_path / "x.parquet", shards=2) == expect_records(table)
 

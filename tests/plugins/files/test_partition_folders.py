@@ -22,9 +22,7 @@ def write_partitions(folder: Path, form: str) -> tuple[dict[str, Any], list[dict
     """Let DuckDB write the rows. Returns the options that read them, and the rows."""
     duckdb.execute(f"COPY ({ROWS}) TO '{folder}/sales' (FORMAT {form}, PARTITION_BY (year, code, town))")
     types = {"types": {"id": "integer", "year": "integer"}} if form == "csv" else {}
-    rows = [
-        dict(zip(("id", "year", "code", "town"), row, strict=True)) for row in duckdb.execute(ROWS).fetchall()
-    ]
+    rows = [dict(zip(("id", "year", "code", "town"), row, strict=True)) for row in duckdb.execute(ROWS).fetchall()]
     return {"path": f"sales/**/*.{form}", **types}, rows
 
 

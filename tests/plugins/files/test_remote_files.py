@@ -161,9 +161,7 @@ async def test_one_file_and_partitions_in_a_bucket(bucket: Files, tmp_path: Path
     found = await collect(CsvSource, path="s3://files/out/*.csv", s3=bucket.access)
     assert sorted(row["id"] for row in found) == ["0", "0", "1", "2"]
     await write(tmp_path, JsonlSink, rows, path="s3://files/towns", partition=["town"], s3=bucket.access)
-    found = await collect(
-        JsonlSource, path="s3://files/towns/**/*.jsonl", s3=bucket.access, file_field="file"
-    )
+    found = await collect(JsonlSource, path="s3://files/towns/**/*.jsonl", s3=bucket.access, file_field="file")
     assert sorted((row["id"], row["file"].partition("/")[0]) for row in found) == [
         (0, "town=Ulm"),
         (1, "town=Bonn"),
@@ -181,9 +179,7 @@ def test_a_file_counts_as_created_if_only_the_answer_was_lost(bucket: Files) -> 
 # ---- URLs
 
 
-def answering(
-    data: bytes, *, parts: bool = True, **headers: str
-) -> Callable[[web.Request], Awaitable[web.Response]]:
+def answering(data: bytes, *, parts: bool = True, **headers: str) -> Callable[[web.Request], Awaitable[web.Response]]:
     """Serves a file. `parts`: the server can send parts of it."""
 
     async def answer(request: web.Request) -> web.Response:
@@ -239,9 +235,7 @@ async def test_a_server_that_sends_only_whole_files(site: Api, suffix: str) -> N
 async def test_a_file_without_a_version_is_not_read_on(site: Api) -> None:
     site.handler = answering(CSV, parts=False)
     collector = CsvSource()
-    await collector.initialize(
-        make_context(CsvSource.Options(path=site.url("/rows.csv")), http=site.pool.session)
-    )
+    await collector.initialize(make_context(CsvSource.Options(path=site.url("/rows.csv")), http=site.pool.session))
     plan = (await collector.plan(full()))[0]
     with pytest.raises(Permanent, match="may have changed"):
         [batch async for batch in collector.collect(CollectContext(request=full(), shard=plan, resume=10))]

@@ -30,14 +30,10 @@ async def api() -> AsyncIterator[Api]:
         yield made
 
 
-async def until_an_error(
-    api: Api, resume: Any = None, **options: Any
-) -> tuple[list[Batch], Exception | None]:
+async def until_an_error(api: Api, resume: Any = None, **options: Any) -> tuple[list[Batch], Exception | None]:
     """What one attempt collects, and the error that ends it."""
     collector, got = await api.collector(**options), []
-    context = CollectContext(
-        request=CollectRequest(task="t", run="r"), shard=ShardPlan(key="0"), resume=resume
-    )
+    context = CollectContext(request=CollectRequest(task="t", run="r"), shard=ShardPlan(key="0"), resume=resume)
     try:
         async for batch in collector.collect(context):
             got.append(batch)
@@ -71,9 +67,7 @@ async def test_the_last_page_may_repeat(api: Api) -> None:
 async def test_a_cursor_that_repeats_is_the_end_and_empty_pages_are_not(api: Api) -> None:
     async def filtered(request: web.Request) -> web.Response:
         at = int(request.query.get("cursor", 0))
-        return web.json_response(
-            {"items": ITEMS[at : at + 1] if at % 3 == 0 else [], "cursor": min(at + 1, 10)}
-        )
+        return web.json_response({"items": ITEMS[at : at + 1] if at % 3 == 0 else [], "cursor": min(at + 1, 10)})
 
     api.handler = filtered
     assert await api.ids(records="items", params={"cursor": "{cursor}"}, next="cursor") == [1, 4, 7, 10]
@@ -274,9 +268,7 @@ async def test_a_limit_is_waited_for(
 
 
 async def test_a_failure_is_no_limit_whatever_the_quota_says(api: Api) -> None:
-    api.handler = always(
-        lambda: web.Response(status=502, headers={"X-RateLimit-Reset": str(int(NOW) + 3000)})
-    )
+    api.handler = always(lambda: web.Response(status=502, headers={"X-RateLimit-Reset": str(int(NOW) + 3000)}))
     with pytest.raises(Retryable) as caught:
         await api.batches()
     assert (caught.value.after, caught.value.give_up_after) == (None, None)
@@ -457,9 +449,7 @@ async def test_a_report_is_ordered_once_waited_for_and_fetched(api: Api) -> None
             if request.method == "POST":
                 return web.json_response({"id": "r1"}, status=202)
             ready = len(asked) > 3
-            return web.json_response(
-                {"status": "DONE" if ready else "RUNNING", "url": files.url("/r1?sig=a%2Fb")}
-            )
+            return web.json_response({"status": "DONE" if ready else "RUNNING", "url": files.url("/r1?sig=a%2Fb")})
 
         api.handler = handle
         options: dict[str, Any] = {

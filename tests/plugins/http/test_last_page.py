@@ -90,9 +90,7 @@ async def test_empty_pages_are_followed_while_there_is_more(api: Api) -> None:
 
 @pytest.mark.parametrize("repeats", [False, True])
 @pytest.mark.parametrize(("place", "size"), [("{offset}", 1), ("{page:0}", 2)])
-async def test_a_server_that_stops_before_its_total_fails(
-    api: Api, place: str, size: int, repeats: bool
-) -> None:
+async def test_a_server_that_stops_before_its_total_fails(api: Api, place: str, size: int, repeats: bool) -> None:
     def document(at: int) -> Any:
         first = min(at * size, 4) if repeats else at * size
         return {"items": ITEMS[:6][first : first + 2], "total": total}

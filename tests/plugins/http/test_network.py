@@ -29,9 +29,7 @@ async def secure(folder: Path) -> AsyncIterator[str]:
     """An API with a certificate that no public authority has signed. It is in cert.pem."""
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=a"
     files = ["-addext", "subjectAltName=DNS:localhost", "-keyout", "key.pem", "-out", "cert.pem"]
-    await asyncio.to_thread(
-        subprocess.run, [*command.split(), *files], cwd=folder, check=True, capture_output=True
-    )
+    await asyncio.to_thread(subprocess.run, [*command.split(), *files], cwd=folder, check=True, capture_output=True)
 
     async def items(_request: web.Request) -> web.Response:
         return web.json_response(ITEMS)
@@ -76,9 +74,7 @@ def through(api: Api, proxy: str, **more: object) -> None:
 async def test_requests_go_through_the_proxy_but_not_those_to_excepted_domains(api: Api) -> None:
     async with serving() as proxy:
         proxy.handler = always(lambda: web.json_response(ITEMS[:3]))
-        through(
-            api, f"http://me:canary@127.0.0.1:{proxy.server.port}", no_proxy=["corp.example", "127.0.0.1"]
-        )
+        through(api, f"http://me:canary@127.0.0.1:{proxy.server.port}", no_proxy=["corp.example", "127.0.0.1"])
         assert await api.ids(url="http://api.example.org/items") == [1, 2, 3]
         (asked,) = proxy.asked
         assert (asked.host, asked.headers["Proxy-Authorization"]) == ("api.example.org", "Basic bWU6Y2FuYXJ5")

@@ -97,9 +97,7 @@ def test_values_are_taken(path: str, value: Any) -> None:
 
 
 def test_headers_say_no_in_text() -> None:
-    assert [is_true(value) for value in ("false", "0", "", None, 0, "1", "x", True)] == [False] * 5 + [
-        True
-    ] * 3
+    assert [is_true(value) for value in ("false", "0", "", None, 0, "1", "x", True)] == [False] * 5 + [True] * 3
 
 
 def test_every_digit_is_kept_and_nan_is_null() -> None:

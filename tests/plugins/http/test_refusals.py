@@ -39,9 +39,7 @@ async def test_credentials_and_bodies_are_sent(api: Api) -> None:
     assert api.asked[-1].headers["Authorization"] == "Basic YW5uOnB3"
     assert (api.asked[-1].method, bodies) == ("POST", [{"q": 1}])
     bearer = {"type": "bearer", "token": {"secret": "P"}}
-    await api.batches(
-        auth=bearer, secrets={"P": "pw"}, headers={"X-Key": {"secret": "P"}}, method="POST", body={}
-    )
+    await api.batches(auth=bearer, secrets={"P": "pw"}, headers={"X-Key": {"secret": "P"}}, method="POST", body={})
     assert api.asked[-1].headers["Authorization"] == "Bearer pw"
     assert api.asked[-1].headers["X-Key"] == "pw"
 
@@ -60,9 +58,7 @@ async def test_credentials_and_bodies_are_sent(api: Api) -> None:
         (304, None, Permanent, None),
     ],
 )
-async def test_refusals(
-    api: Api, status: int, header: str | None, kind: type[Exception], after: float | None
-) -> None:
+async def test_refusals(api: Api, status: int, header: str | None, kind: type[Exception], after: float | None) -> None:
     headers = {"Retry-After": header} if header else {}
     text = "" if status == 304 else "no\n  such thing " + "x" * 1000
     api.handler = always(lambda: web.Response(status=status, text=text, headers=headers))
@@ -229,9 +225,7 @@ async def test_redirects_are_followed_five_times(api: Api) -> None:
      "http://localhost.:9/x", "http://2130706434/"],
 )  # fmt: skip
 async def test_a_redirect_to_an_inner_address_is_refused(api: Api, target: str) -> None:
-    api.pool = Web(
-        NetworkRules(allow=["127.0.0.1/32"], deny=["127.0.0.1/32"] if "localhost" in target else [])
-    )
+    api.pool = Web(NetworkRules(allow=["127.0.0.1/32"], deny=["127.0.0.1/32"] if "localhost" in target else []))
     api.handler = redirect(target)
     with pytest.raises(Permanent) as caught:
         await api.batches()

@@ -134,9 +134,7 @@ async def test_no_spelling_of_loopback_is_connected_to(server: TestServer, host:
         with pytest.raises((Permanent, aiohttp.InvalidURL)) as caught:
             await pool.session().get(f"http://{host}:{server.port}/")
         reasons = ("[network] allow", "is not a valid host")
-        assert isinstance(caught.value, aiohttp.InvalidURL) or any(
-            text in str(caught.value) for text in reasons
-        )
+        assert isinstance(caught.value, aiohttp.InvalidURL) or any(text in str(caught.value) for text in reasons)
     finally:
         await pool.close()
 

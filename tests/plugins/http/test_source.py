@@ -137,9 +137,7 @@ async def test_a_range_has_a_shard_for_each_gap_which_says_what_it_covers(api: A
 
 async def test_a_range_without_gaps_is_cut_by_its_step(api: Api) -> None:
     whole = Range(field="at", from_="2024-01-01", to="2024-01-03")
-    assert [plan.covers for plan in await api.plan({"mode": "range", "range": whole})] == [
-        ("2024-01-01", "2024-01-03")
-    ]
+    assert [plan.covers for plan in await api.plan({"mode": "range", "range": whole})] == [("2024-01-01", "2024-01-03")]
     days = msgspec.structs.replace(whole, step="day")
     assert len(await api.plan({"mode": "range", "range": days})) == 2
     assert [plan.covers for plan in await api.plan({})] == [None]

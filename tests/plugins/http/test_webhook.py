@@ -38,9 +38,7 @@ class Receiver:
         return web.Response(status=status, text="said the receiver")
 
     async def sink(self, *, resume: Any = None, **options: Any) -> WebhookSink:
-        made = resolve_options(
-            WebhookOptions, {"url": self.api.url(), **options}, {"S": "whsec_Y2FuYXJ5"}.get
-        )
+        made = resolve_options(WebhookOptions, {"url": self.api.url(), **options}, {"S": "whsec_Y2FuYXJ5"}.get)
         sink = WebhookSink()
         await sink.initialize(make_context(made, http=self.api.pool.session))
         assert (await sink.open(SinkContext(task="t", run="r", shard="0", resume=resume))).position == resume
@@ -108,9 +106,7 @@ async def test_a_refused_record_is_set_aside_and_the_others_are_sent_once(receiv
     assert [json.loads(text)[0]["id"] for _, text in receiver.requests] == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.parametrize(
-    ("status", "kind"), [(503, Retryable), (429, Retryable), (422, Permanent), (404, Permanent)]
-)
+@pytest.mark.parametrize(("status", "kind"), [(503, Retryable), (429, Retryable), (422, Permanent), (404, Permanent)])
 async def test_other_refusals_end_the_attempt(receiver: Receiver, status: int, kind: type[Exception]) -> None:
     receiver.status = lambda _body: status
     with pytest.raises(kind, match="said the receiver"):

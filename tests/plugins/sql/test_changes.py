@@ -30,9 +30,7 @@ async def changes(base: Base, since: Any = None, resume: Any = None, **options: 
 def told(batches: list[Batch]) -> list[Record]:
     """The records without the time of the change, which must be there."""
     records = [record for batch in batches for record in batch.records]
-    assert all(
-        (record.pop("_changed_at", None) is None) == (record["_change"] == "read") for record in records
-    )
+    assert all((record.pop("_changed_at", None) is None) == (record["_change"] == "read") for record in records)
     return records
 
 
@@ -42,9 +40,7 @@ async def test_each_run_goes_on_where_the_last_one_ended(mysql: Base) -> None:
         "INSERT INTO t VALUES (1, 'a'), (2, 'b'), (3, 'c')",
     )
     first = await changes(mysql)
-    assert told(first) == [
-        {"id": id_, "v": v, "_change": "read"} for id_, v in ((1, "a"), (2, "b"), (3, "c"))
-    ]
+    assert told(first) == [{"id": id_, "v": v, "_change": "read"} for id_, v in ((1, "a"), (2, "b"), (3, "c"))]
     mysql.run(
         "UPDATE t SET v = 'x' WHERE id = 1",
         "UPDATE t SET v = 'y' WHERE id = 1",
@@ -78,9 +74,7 @@ async def test_a_shard_resumes_within_a_transaction(mysql: Base) -> None:
     assert told(rest) == [record for batch in batches[2:] for record in batch.records]
 
 
-async def test_a_run_reads_past_the_changes_of_other_tables(
-    mysql: Base, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_run_reads_past_the_changes_of_other_tables(mysql: Base, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("plugins.sql.binlog.PAUSE", 0)
     mysql.run("CREATE TABLE t (id int PRIMARY KEY)")
     begin = (await changes(mysql, initial_snapshot=False))[-1].end
@@ -95,9 +89,7 @@ async def test_keys_are_those_of_the_table(mysql: Base) -> None:
         "PRIMARY KEY (id, day, at, n))"
     )
     begin = (await changes(mysql, initial_snapshot=False))[-1].end
-    mysql.run(
-        "INSERT INTO t VALUES (x'01020000', '2024-01-05', '2024-03-31 02:30:00.120', 18446744073709551615, 1)"
-    )
+    mysql.run("INSERT INTO t VALUES (x'01020000', '2024-01-05', '2024-03-31 02:30:00.120', 18446744073709551615, 1)")
     key = {"id": "AQIAAA==", "day": "2024-01-05", "at": "2024-03-31T02:30:00.12", "n": 2**64 - 1}
     found = await changes(mysql, begin)
     assert told(found) == [{**key, "v": 1, "_change": "insert"}]
@@ -118,15 +110,11 @@ async def test_the_contract(mysql: Base) -> None:
 
 async def test_what_cannot_be_followed_is_refused(mysql: Base) -> None:
     mysql.run("CREATE TABLE t (id timestamp PRIMARY KEY)")
-    with pytest.raises(
-        Permanent, match="changes cannot be followed by the key id, which holds timestamp values"
-    ):
+    with pytest.raises(Permanent, match="changes cannot be followed by the key id, which holds timestamp values"):
         await changes(mysql)
     mysql.run("DROP TABLE t", "CREATE TABLE t (id int PRIMARY KEY)", "SET GLOBAL binlog_format = MIXED")
     try:
-        with pytest.raises(
-            Permanent, match=r"binlog_format = MIXED\); set binlog_format = ROW on the server"
-        ):
+        with pytest.raises(Permanent, match=r"binlog_format = MIXED\); set binlog_format = ROW on the server"):
             await changes(mysql)
     finally:
         mysql.run("SET GLOBAL binlog_format = ROW")

@@ -42,9 +42,7 @@ async def test_a_connection_that_goes_silent_ends_the_attempt(
     base.run("CREATE TABLE t (id int PRIMARY KEY, v text)", "INSERT INTO t VALUES (1, 'a')")
 
     def run(host: str, number: int) -> Any:
-        own = {"sink sql": {"table": f"t{number}"}, "source mysql-changes": {"idle_timeout": 0.01}}.get(
-            plugin, {}
-        )
+        own = {"sink sql": {"table": f"t{number}"}, "source mysql-changes": {"idle_timeout": 0.01}}.get(plugin, {})
         options = {"url": redirect(base, host), "table": "t", "timeout": FOR_EVER, "tls": "off"}
         return run_plugin(plugin, options | own, tmp_path)  # type: ignore[operator]  # all are dicts
 
@@ -53,9 +51,7 @@ async def test_a_connection_that_goes_silent_ends_the_attempt(
         await run(host, -1)
     assert True in working.keepalive
 
-    monkeypatch.setattr(
-        "plugins.sql.server.GRACE", 3 * DEADLINE - FOR_EVER
-    )  # shortens only the client's deadline
+    monkeypatch.setattr("plugins.sql.server.GRACE", 3 * DEADLINE - FOR_EVER)  # shortens only the client's deadline
     for dialect in ("postgresql", "mysql"):
         monkeypatch.setattr(f"plugins.sql.{dialect}.MAX_CLEANUP", DEADLINE)
     limits = range(0, working.messages, working.messages // AT_ONCE + 1)
@@ -131,9 +127,7 @@ async def test_the_transaction_of_a_frozen_host_does_not_block_a_takeover(
         assert sorted(row["id"] for row in base.table(f"t{step}")) == [1, 2, 3]
 
 
-async def test_a_lock_wait_spares_the_sessions_of_other_tasks(
-    postgresql: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_lock_wait_spares_the_sessions_of_other_tasks(postgresql: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A source and the sink of another table are in the middle of a statement, as they are on a slow network."""
     base = Base(postgresql)
     base.run("CREATE TABLE t (id int)")
@@ -215,10 +209,7 @@ async def test_the_server_sees_the_encryption_of_the_url(mysql8: str, mode: str,
         ("sslmode=sometimes", "only these values for sslmode"),
         ("application_name=a'b", "allows only this for application_name"),
         ("password=hunter2", "password: is part of the URL"),
-        *(
-            (f"{name}=/x", f"unsupported parameter '{name}'")
-            for name in ("sslkey", "passfile", "host", "options")
-        ),
+        *((f"{name}=/x", f"unsupported parameter '{name}'") for name in ("sslkey", "passfile", "host", "options")),
     ],
 )
 def test_other_parameters_are_refused_by_name(query: str, message: str) -> None:

@@ -119,9 +119,7 @@ class Table:
         name, shape, choose = self.name, self.shape, self.random.choice
         types = [kind.removesuffix("-- alone") + ("" if nullable else " NOT NULL") for kind in self._types]
         parts = [f"{column} {kind}" for column, kind in zip(self.key, types, strict=True)]
-        cursor = (
-            self._cursor.replace("double(9,2)", "float8") if self._server == "postgresql" else self._cursor
-        )
+        cursor = self._cursor.replace("double(9,2)", "float8") if self._server == "postgresql" else self._cursor
         parts += ["n int", "v int", f"at {cursor} NULL"]
         prefixes = ["(700)" if kind.startswith("mediumtext") else "" for kind in self._types]
         key = [column + prefix for column, prefix in zip(self.key, prefixes, strict=True)]
@@ -183,9 +181,7 @@ class Campaign:
 
 
 @pytest.fixture(params=SHAPES)
-def campaign(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Campaign]:
+def campaign(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Campaign]:
     server = request.param
     transaction = Database.transaction
 

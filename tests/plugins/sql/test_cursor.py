@@ -75,9 +75,7 @@ def task(request: pytest.FixtureRequest, tmp_path: Path) -> Task:
 INSERT = "INSERT INTO t VALUES"
 
 
-@pytest.mark.parametrize(
-    "key", ["id int PRIMARY KEY", "id int, other char(1) DEFAULT 'x', PRIMARY KEY (other, id)"]
-)
+@pytest.mark.parametrize("key", ["id int PRIMARY KEY", "id int, other char(1) DEFAULT 'x', PRIMARY KEY (other, id)"])
 async def test_rows_that_come_late_with_the_value_of_the_cursor(task: Task, key: str) -> None:
     """Each row comes once, though no sink has a key."""
     task.run(f"CREATE TABLE t (at date, {key})")
@@ -153,9 +151,7 @@ async def test_a_run_that_was_planned_on_an_empty_table_collects_nothing(task: T
 
 
 @pytest.mark.parametrize("task", SERVERS, indirect=True)
-async def test_tables_that_share_a_cursor_share_the_upper_bound(
-    task: Task, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_tables_that_share_a_cursor_share_the_upper_bound(task: Task, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the bound of one table lifts the cursor over a row that the bound of another one has left out."""
     schema = "public" if task.options.url.startswith("postgresql") else task.options.url.rpartition("/")[2]
     task.options = replace(task.options, table=None, schema=schema)
@@ -226,9 +222,7 @@ async def test_a_transaction_that_is_open_during_a_run(
 
 
 @pytest.mark.parametrize("task", ["postgresql"], indirect=True)
-async def test_a_task_advances_though_a_transaction_is_always_open(
-    task: Task, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_task_advances_though_a_transaction_is_always_open(task: Task, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(horizon, "POLLS", [0])
     task.run("CREATE TABLE t (id int PRIMARY KEY, at serial)")
     runs = []
@@ -262,21 +256,15 @@ async def test_rows_without_a_place(task: Task, index: bool, keyed: bool) -> Non
 async def test_a_bound_that_is_not_a_number_is_refused(task: Task) -> None:
     task.keyed = True
     task.run("CREATE TABLE t (id int PRIMARY KEY, at numeric(9,2))", f"{INSERT} (1, 5), (2, 'NaN')")
-    with pytest.raises(
-        Permanent, match=r"(?i)the highest value of 'at' is '?nan'?, which cannot be a cursor"
-    ):
+    with pytest.raises(Permanent, match=r"(?i)the highest value of 'at' is '?nan'?, which cannot be a cursor"):
         await task.collect()
 
 
 @pytest.mark.parametrize("task", ["sqlite"], indirect=True)
-async def test_the_highest_value_among_rows_whose_key_is_null(
-    task: Task, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_the_highest_value_among_rows_whose_key_is_null(task: Task, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan, "ROWS", 2)
     task.keyed = True
-    task.run(
-        "CREATE TABLE t (k TEXT PRIMARY KEY, id, at)", f"{INSERT} (NULL, 1, 1), (NULL, 2, 2), (NULL, 3, 3)"
-    )
+    task.run("CREATE TABLE t (k TEXT PRIMARY KEY, id, at)", f"{INSERT} (NULL, 1, 1), (NULL, 2, 2), (NULL, 3, 3)")
     assert await task.collect() == [1, 2, 3]
 
 

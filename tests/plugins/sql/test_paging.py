@@ -32,9 +32,7 @@ async def read(url: str, folder: Path = Path(), **options: Any) -> dict[str, lis
     streams: dict[str, list[Record]] = {}
     try:
         for plan in await collector.plan(request):
-            async for batch in collector.collect(
-                CollectContext(request=request, shard=plan, batch_records=1)
-            ):
+            async for batch in collector.collect(CollectContext(request=request, shard=plan, batch_records=1)):
                 streams.setdefault(batch.stream, []).extend(batch.records)
     finally:
         await collector.shutdown()
@@ -160,10 +158,7 @@ async def test_a_schema_copy_has_each_row_once(postgres: Base) -> None:
         "CREATE SCHEMA other",
         "CREATE TABLE other.whole (id int PRIMARY KEY) PARTITION BY RANGE (id)",
         "CREATE TABLE guest PARTITION OF other.whole DEFAULT",
-        *(
-            f"INSERT INTO {name} VALUES ({id_})"
-            for id_, name in enumerate(["parent", "child", "whole", "guest"])
-        ),
+        *(f"INSERT INTO {name} VALUES ({id_})" for id_, name in enumerate(["parent", "child", "whole", "guest"])),
     )
     streams = await read(postgres.url, schema="public")
     assert streams == {

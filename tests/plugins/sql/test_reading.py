@@ -77,10 +77,7 @@ async def test_keys_of_every_storage_class(tmp_path: Path, monkeypatch: pytest.M
     options = SqlSource.Options(path="x.db", table="t")
     await collector.initialize(make_context(options, roots=FolderRoots(tmp_path)))
     [plan] = await collector.plan(request)
-    batches = [
-        batch
-        async for batch in collector.collect(CollectContext(request=request, shard=plan, batch_records=1))
-    ]
+    batches = [batch async for batch in collector.collect(CollectContext(request=request, shard=plan, batch_records=1))]
     await collector.shutdown()
     assert [record["v"] for batch in batches for record in batch.records] == [0, 1, 2, 3, 4, 7, 8]
     assert [letter.raw["v"] for batch in batches for letter in batch.rejected] == [5, 6]
@@ -105,9 +102,7 @@ async def test_shards_by_key_range_cover_negative_and_sparse_keys(tmp_path: Path
 
 async def test_a_shard_says_where_its_keys_begin_so_that_its_progress_is_known(tmp_path: Path) -> None:
     database(tmp_path, "CREATE TABLE t (k INTEGER PRIMARY KEY)", "INSERT INTO t VALUES (1001), (1100)")
-    plans, records, _ = await collected(
-        SqlSource, SqlSource.Options(path="x.db", table="t"), tmp_path, full()
-    )
+    plans, records, _ = await collected(SqlSource, SqlSource.Options(path="x.db", table="t"), tmp_path, full())
     assert [(plan.start, plan.end) for plan in plans] == [(1000, 1100)]
     assert len(records) == 2
 
@@ -196,9 +191,7 @@ async def test_a_row_beyond_all_bounds_is_refused(tmp_path: Path) -> None:
             await rows(tmp_path, query=f"SELECT id, {value} AS v FROM t", key="id")
 
 
-async def test_pages_of_large_rows_have_fewer_of_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_pages_of_large_rows_have_fewer_of_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan, "BYTES", 10_000)
     wide = "SELECT value AS k, CASE WHEN value % 7 THEN 'x' ELSE hex(zeroblob(2000)) END AS v FROM generate"
     database(
@@ -209,7 +202,5 @@ async def test_pages_of_large_rows_have_fewer_of_them(
     found = await rows(tmp_path, query=wide, key="k")
     assert [record["k"] for record in found] == list(range(1, 301))
     monkeypatch.setattr(scan, "TIED_PAGES", 2)
-    with pytest.raises(
-        Permanent, match="the rows of one key are larger than 20000 bytes; choose another key"
-    ):
+    with pytest.raises(Permanent, match="the rows of one key are larger than 20000 bytes; choose another key"):
         await rows(tmp_path, query=wide.replace("value AS k", "value / 100 AS k"), key="k")

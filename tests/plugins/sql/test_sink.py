@@ -29,23 +29,17 @@ async def put(
     base: Base, *batches: list[Record], run: str = R1, fields: dict[str, str] | None = None, **options: Any
 ) -> None:
     """Write the batches in a run of their own, each with a commit, and publish it."""
-    context: dict[str, Any] = {
-        name: options.pop(name) for name in ("mode", "key", "shard") if name in options
-    }
+    context: dict[str, Any] = {name: options.pop(name) for name in ("mode", "key", "shard") if name in options}
     chosen = SqlSink.Options(**{"url": base.url, "table": "t", **options})
     sink = SqlSink()
     await sink.initialize(make_context(chosen))
     try:
-        position = (
-            await sink.open(SinkContext(**{"task": "t", "run": run, "shard": "0", **context}))
-        ).position
+        position = (await sink.open(SinkContext(**{"task": "t", "run": run, "shard": "0", **context}))).position
         for end, records in enumerate(batches, (position or 0) + 1):
             await sink.write(Batch("s", records, position, end, fields=fields or {}))
             await sink.commit(position, Checkpoint(end))
             position = end
-        await sink.publish(
-            RunSummary(task="t", run=run, shards=("0",), records=len(batches[0]), replaces=True)
-        )
+        await sink.publish(RunSummary(task="t", run=run, shards=("0",), records=len(batches[0]), replaces=True))
     finally:
         await sink.shutdown()
 
@@ -121,9 +115,7 @@ async def test_an_integer_column_of_the_sink_grows_beyond_64_bits(base: Base) ->
 async def test_text_fits_columns_with_types(base: Base) -> None:
     """A CSV file has text only. The database reads it as the types of its columns."""
     base.run("CREATE TABLE t (id int PRIMARY KEY, price decimal(5,2), at timestamp NULL)")
-    await put(
-        base, [{"id": "1", "price": "2.5", "at": "2024-01-05T10:00:00Z"}, {"id": "2", "price": None}], **KEYED
-    )
+    await put(base, [{"id": "1", "price": "2.5", "at": "2024-01-05T10:00:00Z"}, {"id": "2", "price": None}], **KEYED)
     assert [(row["id"], str(row["price"])) for row in base.table("t")] == [(1, "2.50"), (2, "None")]
     assert set(kinds(base).values()) & {"text", "longtext"} == set()
 
@@ -183,9 +175,7 @@ async def test_an_upsert_never_changes_another_row(mysql: Base, postgres: Base) 
         (mysql, "a row with another key has the same value"),
         (postgres, "duplicate key"),
     ):
-        one.run(
-            "CREATE TABLE t (id int PRIMARY KEY, mail varchar(9) UNIQUE)", "INSERT INTO t VALUES (1, 'a')"
-        )
+        one.run("CREATE TABLE t (id int PRIMARY KEY, mail varchar(9) UNIQUE)", "INSERT INTO t VALUES (1, 'a')")
         with pytest.raises(RecordsRefused, match=message):
             await put(one, [{"id": 2, "mail": "a"}], **KEYED)
         assert one.table("t") == [{"id": 1, "mail": "a"}]
@@ -202,8 +192,7 @@ async def test_texts_arrive_as_they_are(base: Base, count: int) -> None:
     texts = ["", "NULL", r"\N", "a\\", "'", '"', "a,b", "x\r\ny\n", "\t", "%s", "é🙂", " a ", "{}", "\\'; --"]
     texts += ["null", r"C:\new\u0041", "\\\n", "\x01\b\f", "a\n\\.\nb", '\\"', "],["]
     rows = [
-        {"id": number, "v": texts[number % len(texts)], "n": None if number % 2 else "x"}
-        for number in range(count)
+        {"id": number, "v": texts[number % len(texts)], "n": None if number % 2 else "x"} for number in range(count)
     ]
     await put(base, rows, **KEYED)
     assert sorted(base.table("t"), key=lambda row: row["id"]) == rows

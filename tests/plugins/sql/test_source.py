@@ -227,32 +227,22 @@ async def test_a_query_without_a_unique_key_keeps_equal_rows_together(
 
 
 @pytest.mark.parametrize("index", [True, False])
-async def test_more_nulls_than_a_run_can_note(
-    base: Base, index: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_more_nulls_than_a_run_can_note(base: Base, index: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without keys in the sinks they are set aside, by the first run too."""
     monkeypatch.setattr(boundary, "MAX_KEYS", 0)
     time = "datetime(6)" if base.server.startswith("mysql") else "timestamp"
-    base.run(
-        f"CREATE TABLE t (id int PRIMARY KEY, at {time})", *(["CREATE INDEX i ON t (at)"] if index else [])
-    )
-    base.run(
-        "INSERT INTO t VALUES (1, '2024-01-05 10:00:00.000001'), (2, NULL), (3, '2024-01-05 10:00:00.000002')"
-    )
+    base.run(f"CREATE TABLE t (id int PRIMARY KEY, at {time})", *(["CREATE INDEX i ON t (at)"] if index else []))
+    base.run("INSERT INTO t VALUES (1, '2024-01-05 10:00:00.000001'), (2, NULL), (3, '2024-01-05 10:00:00.000002')")
     options = SqlSource.Options(url=base.url, table="t")
 
     async def run(since: Since) -> tuple[list[int], list[int]]:
-        _, records, rejected = await collected(
-            SqlSource, options, Path(), full(mode="incremental", since=since)
-        )
+        _, records, rejected = await collected(SqlSource, options, Path(), full(mode="incremental", since=since))
         return sorted(record["id"] for record in records), sorted(letter.raw["id"] for letter in rejected)
 
     cursor = "2024-01-05T10:00:00.000002"
     assert await run(Since("at")) == ([1, 3], [2])
     assert await run(Since("at", keyed=True)) == ([1, 2, 3], [])
-    base.run(
-        "INSERT INTO t VALUES (4, '2024-01-05 10:00:00.000002'), (5, '2024-01-05 10:00:00.000003'), (6, NULL)"
-    )
+    base.run("INSERT INTO t VALUES (4, '2024-01-05 10:00:00.000002'), (5, '2024-01-05 10:00:00.000003'), (6, NULL)")
     assert await run(Since("at", cursor)) == ([5], [2, 6])
     assert await run(Since("at", cursor, inclusive=True, keyed=True)) == ([2, 3, 4, 5, 6], [])
 
@@ -309,9 +299,7 @@ async def test_all_tables_of_a_schema(base: Base) -> None:
             found[batch.stream] = batch.records
     assert found == {"a": [{"id": 1, "at": None}], "Ü x": [{"id": 1, "at": None}]}
     await collector.plan(full(mode="incremental", since=Since("at")))
-    with pytest.raises(
-        Permanent, match="the field 'id' is not a time, so one cursor cannot serve several tables"
-    ):
+    with pytest.raises(Permanent, match="the field 'id' is not a time, so one cursor cannot serve several tables"):
         await collector.plan(full(mode="incremental", since=Since("id")))
     with pytest.raises(Permanent, match="a range of several tables cannot be recorded"):
         await collector.plan(full(mode="range", range=Range(field="id", from_=1, to=2)))
@@ -345,9 +333,7 @@ async def test_a_query_stays_in_a_read_only_transaction_after_a_page_was_cut(
 ) -> None:
     """Cutting a page replaces the connection."""
     monkeypatch.setattr(scan, "BYTES", 1000)
-    mysql.run(
-        "CREATE TABLE t (id int, note text)", "INSERT INTO t SELECT seq, repeat('x', 100) FROM seq_1_to_30"
-    )
+    mysql.run("CREATE TABLE t (id int, note text)", "INSERT INTO t SELECT seq, repeat('x', 100) FROM seq_1_to_30")
     records = await rows(mysql, query="SELECT id, note, 1 - @@in_transaction AS outside FROM t", key="id")
     assert [record["outside"] for record in records] == [0] * 30
 

@@ -126,9 +126,7 @@ async def test_a_run_is_not_published_silently_once_a_later_one_was(tmp_path: Pa
 
 
 @pytest.mark.parametrize("mode", ["upsert", "append"])
-async def test_a_run_that_was_published_may_be_published_again_after_a_later_one(
-    tmp_path: Path, mode: str
-) -> None:
+async def test_a_run_that_was_published_may_be_published_again_after_a_later_one(tmp_path: Path, mode: str) -> None:
     for at, run in enumerate((R1, R2)):
         await put(await opened(tmp_path, run, key=("id",), mode=mode), ROWS[at : at + 1])
         await publish(tmp_path, run)
@@ -172,9 +170,7 @@ async def test_replace_is_invisible_until_published_and_keeps_indexes(tmp_path: 
     await publish(tmp_path, R1)
     assert stored(tmp_path) == [{"old": None, **row} | {"old": None} for row in ROWS]
     with sqlite3.connect(tmp_path / "out" / "x.db") as db:
-        names = {
-            name for (name,) in db.execute("SELECT name FROM sqlite_master WHERE name NOT LIKE 'sqlite_%'")
-        }
+        names = {name for (name,) in db.execute("SELECT name FROM sqlite_master WHERE name NOT LIKE 'sqlite_%'")}
     db.close()
     assert names == {
         "_collect_counts",

@@ -69,9 +69,7 @@ class Warehouse(Bench):
     async def load(self, *batches: list[Record] | Mapping[str, list[Record]], **options: Any) -> Report:
         """Run the task once. A batch that is a mapping has records for several streams."""
         GivenSource.batches = [
-            pair
-            for batch in batches
-            for pair in (batch.items() if isinstance(batch, Mapping) else [("s", batch)])
+            pair for batch in batches for pair in (batch.items() if isinstance(batch, Mapping) else [("s", batch)])
         ]
         self._runs += 1
         self.reports.clear()
@@ -215,9 +213,7 @@ async def test_a_trigger_of_sqlite_may_fill_a_full_text_index(tmp_path: Path, mo
 
 
 @pytest.mark.parametrize("mode", MODES)
-async def test_a_row_without_a_partition_becomes_a_dead_letter(
-    postgresql: str, tmp_path: Path, mode: str
-) -> None:
+async def test_a_row_without_a_partition_becomes_a_dead_letter(postgresql: str, tmp_path: Path, mode: str) -> None:
     db = Warehouse(tmp_path, "postgresql", postgresql)
     db.execute(
         "CREATE TABLE t (id int PRIMARY KEY) PARTITION BY RANGE (id); "
@@ -281,9 +277,7 @@ async def test_postgresql_fills_a_table_with_the_definition_of_the_source(
 
 
 @pytest.mark.parametrize("action", ["CASCADE", "SET NULL"])
-@pytest.mark.parametrize(
-    "options", [MODES["replace"], {**UPSERT, "on_delete": "delete"}], ids=["replace", "on_delete"]
-)
+@pytest.mark.parametrize("options", [MODES["replace"], {**UPSERT, "on_delete": "delete"}], ids=["replace", "on_delete"])
 async def test_deletes_never_cascade(db: Warehouse, action: str, options: dict[str, Any]) -> None:
     db.execute("CREATE TABLE t (id int PRIMARY KEY, v int)")
     await db.load(rows(1, 2, 3, v=1), **options)
@@ -299,9 +293,7 @@ async def test_deletes_never_cascade(db: Warehouse, action: str, options: dict[s
 
 
 async def test_a_reported_delete_of_a_referenced_row_is_a_dead_letter(db: Warehouse) -> None:
-    db.execute(
-        "CREATE TABLE t (id int PRIMARY KEY, boss int, FOREIGN KEY (boss) REFERENCES t (id) ON DELETE CASCADE)"
-    )
+    db.execute("CREATE TABLE t (id int PRIMARY KEY, boss int, FOREIGN KEY (boss) REFERENCES t (id) ON DELETE CASCADE)")
     await db.load(rows(1, boss=4, _change="read") + rows(2, 4, _change="read"), on_delete="delete", **UPSERT)
     await db.load(rows(2, 4, _change="delete"), on_delete="delete", **UPSERT)
     assert (db.execute("SELECT id, boss FROM t"), db.refused) == ([(1, 4), (4, None)], [4])
@@ -317,9 +309,7 @@ async def test_related_tables_are_replaced_together(db: Warehouse) -> None:
         assert db.execute("SELECT * FROM a") == [(n, n)]
 
 
-@pytest.mark.parametrize(
-    "options", [MODES["replace"], {**UPSERT, "on_delete": "delete"}], ids=["replace", "on_delete"]
-)
+@pytest.mark.parametrize("options", [MODES["replace"], {**UPSERT, "on_delete": "delete"}], ids=["replace", "on_delete"])
 async def test_a_stream_without_records_empties_its_copy(db: Warehouse, options: dict[str, Any]) -> None:
     await db.load({"a": rows(1), "b": rows(1)}, table="{stream}", **options)
     await db.load({"a": rows(2)}, table="{stream}", **options)
@@ -331,9 +321,7 @@ async def test_a_stream_without_records_empties_its_copy(db: Warehouse, options:
 @pytest.mark.parametrize("mode", MODES)
 async def test_an_empty_table_gets_an_empty_copy(db: Warehouse, mode: str) -> None:
     db.execute("CREATE TABLE source (id int PRIMARY KEY, v text)")
-    await db.load(
-        source={"plugin": "sql", "url": db.url, "table": "source"}, table="c_{stream}", **MODES[mode]
-    )
+    await db.load(source={"plugin": "sql", "url": db.url, "table": "source"}, table="c_{stream}", **MODES[mode])
     assert db.execute("SELECT id, v FROM c_source") == []
 
 
@@ -357,9 +345,7 @@ async def test_a_removed_field_becomes_null_and_a_column_of_the_user_stays(db: W
 async def test_a_deleted_row_keeps_its_last_values(db: Warehouse, on_delete: str) -> None:
     db.execute("CREATE TABLE t (id int PRIMARY KEY, v int NOT NULL)")
     await db.load(rows(1, 2, 3, v=1, _change="read"), on_delete=on_delete, **UPSERT)
-    changes = (
-        rows(2, v=2, _change="update") + rows(1, 2, 3, 9, _change="delete") + rows(3, v=3, _change="insert")
-    )
+    changes = rows(2, v=2, _change="update") + rows(1, 2, 3, 9, _change="delete") + rows(3, v=3, _change="insert")
     await db.load(changes, on_delete=on_delete, **UPSERT)
     assert (db.execute("SELECT id, v FROM t"), db.refused) == ([(1, 1), (2, 2), (3, 3)], [])
     deleted = "_change = 'delete'" if on_delete == "keep" else "_deleted_at IS NOT NULL"

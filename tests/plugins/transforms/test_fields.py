@@ -22,9 +22,7 @@ def applied(options: dict[str, Any], *records: dict[str, Any], **batch: Any) -> 
     checked = decode_options(FieldsOptions, options | ({"mask_key": {"secret": key}} if key else {}))
     transform = FieldsTransform()
     asyncio.run(transform.initialize(make_context(checked)))
-    return transform.apply(
-        Batch(**{"stream": "", "records": list(records), "start": None, "end": 1, **batch})
-    )
+    return transform.apply(Batch(**{"stream": "", "records": list(records), "start": None, "end": 1, **batch}))
 
 
 def changed(options: dict[str, Any], record: dict[str, Any]) -> dict[str, Any]:
@@ -159,9 +157,7 @@ def test_a_mask_that_misses_an_object_stops_the_run() -> None:
 
 
 def test_only_the_named_stream_is_changed() -> None:
-    assert applied({"drop": ["id"], "stream": "a"}, RECORD, stream="a").records == [
-        {"town": "Ulm", "note": "x"}
-    ]
+    assert applied({"drop": ["id"], "stream": "a"}, RECORD, stream="a").records == [{"town": "Ulm", "note": "x"}]
     assert applied({"drop": ["id"], "stream": "a"}, RECORD, stream="b").records == [RECORD]
 
 

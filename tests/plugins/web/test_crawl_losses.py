@@ -32,9 +32,7 @@ def sitemap(site: Site, root: str, *paths: str) -> dict[str, Any]:
 
 
 def forget_robots(site: Site) -> None:
-    site.cache.entries = {
-        key: value for key, value in site.cache.entries.items() if "robots.txt" not in str(key)
-    }
+    site.cache.entries = {key: value for key, value in site.cache.entries.items() if "robots.txt" not in str(key)}
 
 
 @pytest.fixture
@@ -75,9 +73,7 @@ async def shop(site: Site) -> Site:
     ],
     ids=str,
 )
-async def test_a_crawl_that_loses_pages_fails_until_that_is_accepted(
-    shop: Site, change: dict[str, Any]
-) -> None:
+async def test_a_crawl_that_loses_pages_fails_until_that_is_accepted(shop: Site, change: dict[str, Any]) -> None:
     shop.pages |= change
     for _ in range(2):
         with pytest.raises(CollectError, match="collect state reset"):
@@ -93,8 +89,7 @@ async def test_a_crawl_that_loses_pages_fails_until_that_is_accepted(
         ({"/b": {"status": 404}, "/c": {"status": 410}}, 5),
         ({f"/{name}": {"status": 404} for name in "abcde"}, 2),
         (
-            {"/": page("home"), "/login": {"status": 404}}
-            | {f"/{name}": {"status": 404} for name in "abcde"},
+            {"/": page("home"), "/login": {"status": 404}} | {f"/{name}": {"status": 404} for name in "abcde"},
             1,
         ),
         ({"/": page("home", *"abcd")}, 5),
@@ -157,9 +152,7 @@ async def test_an_edit_may_narrow_a_crawl(shop: Site, options: dict[str, Any]) -
 
 
 async def test_refused_pages_are_dead_letters(shop: Site) -> None:
-    codes = {
-        letter.raw.rpartition("/")[2]: letter.code for batch in shop.batches for letter in batch.rejected
-    }
+    codes = {letter.raw.rpartition("/")[2]: letter.code for batch in shop.batches for letter in batch.rejected}
     assert codes == {"admin": "refused", "account": "login", "broken": "http-500"}
     with pytest.raises(Permanent, match="redirects to the login page"):
         await shop.crawl("/account")

@@ -110,10 +110,7 @@ async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
         ("//other/%7ea b", "http://other/~a%20b"),
         ("https://bücher.example/ä", "https://xn--bcher-kva.example/%C3%A4"),
         ("http://[::1]:81/", "http://[::1]:81/"),
-        *(
-            (link, None)
-            for link in ("mailto:a@h", "file:///etc", "http://u:p@h/", "http://[", "//h:x", "x" * 2045)
-        ),
+        *((link, None) for link in ("mailto:a@h", "file:///etc", "http://u:p@h/", "http://[", "//h:x", "x" * 2045)),
     ],
 )
 def test_a_url_has_one_spelling(link: str, url: str | None) -> None:
@@ -148,9 +145,7 @@ def test_wrong_options_are_named(wrong: dict[str, Any]) -> None:
 
 async def test_a_crawl_keeps_the_contract(site: Site) -> None:
     site.pages["/d"] = '<link rel="canonical" href="/a">'
-    found = await check_source(
-        CrawlSource, CrawlOptions(urls=[site.api.url("/")]), http=site.api.pool.session
-    )
+    found = await check_source(CrawlSource, CrawlOptions(urls=[site.api.url("/")]), http=site.api.pool.session)
     assert [(record["url"][-1], record["depth"]) for record in found] == [
         ("/", 0),
         ("a", 1),
@@ -239,8 +234,7 @@ async def test_a_crawl_that_is_locked_out_does_not_succeed(site: Site) -> None:
 
 def atom(**days: int) -> str:
     entries = (
-        f"<entry><id>{name}</id><updated>2024-01-0{day}T00:00:00Z</updated></entry>"
-        for name, day in days.items()
+        f"<entry><id>{name}</id><updated>2024-01-0{day}T00:00:00Z</updated></entry>" for name, day in days.items()
     )
     return f'<feed xmlns="http://www.w3.org/2005/Atom">{"".join(entries)}</feed>'
 
@@ -259,9 +253,7 @@ async def test_a_feed_gives_new_and_changed_entries(site: Site) -> None:
 
 
 async def test_rss_keeps_the_contract(site: Site) -> None:
-    site.pages[
-        "/"
-    ] = """<rss version="2.0"><channel><title>News</title><item><title>Tea & more</title><link>/tea</link>
+    site.pages["/"] = """<rss version="2.0"><channel><title>News</title><item><title>Tea & more</title><link>/tea</link>
     <pubDate>Mon, 01 Jan 2024 10:00:00 +0200</pubDate><enclosure url="http://h/t.mp3"/></item></channel></rss>"""
     options = FeedSource.Options(url=site.api.url("/"))
     (record,) = await check_source(FeedSource, options, http=site.api.pool.session, sizes=[1])

@@ -91,9 +91,7 @@ def test_a_drained_node_hands_over_every_slot_and_its_jobs() -> None:
     stewards = {desks[1].core.steward_of_task(task) for task in ids}
     assert leaving.name not in stewards
     assert None not in stewards
-    assert {job.key.task for desk in desks[1:] for job in desk.jobs.values()} == set(ids), (
-        "each goes on elsewhere"
-    )
+    assert {job.key.task for desk in desks[1:] for job in desk.jobs.values()} == set(ids), "each goes on elsewhere"
 
 
 def test_a_slot_is_not_handed_over_before_its_new_replica_has_it() -> None:

@@ -36,8 +36,7 @@ def write(desk: Desk, key: str = "k") -> int:
 
 def equal(*desks: Desk) -> bool:
     found = [
-        {s: ledger.content_hash() for s, ledger in d.core.replicator.ledgers.items() if ledger.heads}
-        for d in desks
+        {s: ledger.content_hash() for s, ledger in d.core.replicator.ledgers.items() if ledger.heads} for d in desks
     ]
     return all(one == found[0] for one in found)
 

@@ -10,13 +10,9 @@ from state.storage.archive import Archive, Row, merged, packed, unpacked
 from state.storage.log import Unreadable
 
 
-def row(
-    batch: str, *, ended_ms: int = 1000, lasting: bool = False, states: dict[str, int] | None = None
-) -> Row:
+def row(batch: str, *, ended_ms: int = 1000, lasting: bool = False, states: dict[str, int] | None = None) -> Row:
     facts = [Kept(f"b|{batch}|0|a.1", b"spec" * 100), Kept(f"r|{batch}|0|x|a.1", b"run", 7, 3, 1)]
-    return Row(
-        batch, ended_ms, lasting, "t", "name" if lasting else None, states or {"succeeded": 2}, packed(facts)
-    )
+    return Row(batch, ended_ms, lasting, "t", "name" if lasting else None, states or {"succeeded": 2}, packed(facts))
 
 
 def reopened(archive: Archive) -> Archive:

@@ -205,9 +205,7 @@ def test_a_later_version_is_refused_even_to_salvage(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("payloads", [PAYLOADS, []])
 @pytest.mark.parametrize("bit", range(8 * HEADER))
-def test_a_damaged_header_is_damage_and_costs_no_record(
-    tmp_path: Path, payloads: list[bytes], bit: int
-) -> None:
+def test_a_damaged_header_is_damage_and_costs_no_record(tmp_path: Path, payloads: list[bytes], bit: int) -> None:
     """Least of all is it a later version, which nothing could mend."""
     path = written(tmp_path, payloads)
     data = bytearray(path.read_bytes())
@@ -292,9 +290,7 @@ def test_nothing_is_written_after_a_record_that_could_not_be_undone(
     log.close()
 
 
-def test_after_a_failed_sync_the_records_are_written_anew(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_after_a_failed_sync_the_records_are_written_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log, _ = read_all(tmp_path)
     log.append(PAYLOADS[:2])
     log.sync()
@@ -317,9 +313,7 @@ def test_after_a_failed_sync_the_records_are_written_anew(
 
 
 @pytest.mark.parametrize("room", [0, 7])
-def test_a_disk_that_is_full_when_a_new_file_begins(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: int
-) -> None:
+def test_a_disk_that_is_full_when_a_new_file_begins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: int) -> None:
     monkeypatch.setattr(logs, "FILE_BYTES", 20)
     log, _ = read_all(tmp_path)
     log.append([PAYLOADS[0]])

@@ -53,9 +53,7 @@ def test_a_file_that_the_log_deleted_is_no_damage(folder: Path) -> None:
     read_all(folder)[0].close()
 
 
-def test_a_full_disk_does_not_keep_files_from_being_dropped(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_full_disk_does_not_keep_files_from_being_dropped(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log, _ = read_all(folder)
 
     def full(*_: object) -> None:

@@ -38,9 +38,7 @@ def test_records_become_durable_in_order_and_are_reported_once(tmp_path: Path) -
     log.close()
 
 
-def test_a_group_is_synced_once_before_it_is_reported_durable(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_group_is_synced_once_before_it_is_reported_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log, _ = read_all(tmp_path)
     writer = LogWriter(log)
     events: list[str] = []
@@ -99,9 +97,7 @@ def test_a_refusing_disk_stalls_and_nothing_is_lost(
     log.close()
 
 
-def test_closing_does_not_wait_for_a_disk_that_refuses(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_closing_does_not_wait_for_a_disk_that_refuses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log, _ = read_all(tmp_path)
     stalled = threading.Event()
     writer = LogWriter(log, lambda _: stalled.set())

@@ -42,11 +42,7 @@ def streams(table: Any) -> list[Series]:
     for field in ("origin", "carrier", "dest"):
         for row in table.group_by([field, "month", "day"]).aggregate([([], "count_all")]).to_pylist():
             counts[f"{field} {row[field]}"][row["month"], row["day"]] = row["count_all"]
-    return [
-        [(day, each[day.month, day.day]) for day in DAYS]
-        for each in counts.values()
-        if each.total() > 365 * 20
-    ]
+    return [[(day, each[day.month, day.day]) for day in DAYS] for each in counts.values() if each.total() > 365 * 20]
 
 
 class Score(NamedTuple):
@@ -107,16 +103,12 @@ def test_the_band_holds_four_of_five_real_durations(table: Any) -> None:
 def alarms(values: Iterable[float], *, every: int = 24) -> list[int]:
     """The runs that are unusual. `every`: hours between two runs."""
     baseline = volume()
-    return [
-        n for n, v in enumerate(values) if baseline.add((n * every % 24, n * every // 24 % 7), v) is not None
-    ]
+    return [n for n, v in enumerate(values) if baseline.add((n * every % 24, n * every // 24 % 7), v) is not None]
 
 
 def test_nights_and_weekends_are_normal_after_two_weeks() -> None:
     rng = random.Random(1)
-    values = [
-        (900 if 8 <= n % 24 < 18 and n // 24 % 7 < 5 else 100) * rng.uniform(0.95, 1.05) for n in range(1000)
-    ]
+    values = [(900 if 8 <= n % 24 < 18 and n // 24 % 7 < 5 else 100) * rng.uniform(0.95, 1.05) for n in range(1000)]
     values[4 * 168 + 12] = 100  # a Monday noon as quiet as a night
     assert [n for n in alarms(values, every=1) if n >= 2 * 168] == [4 * 168 + 12]
 

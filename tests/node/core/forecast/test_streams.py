@@ -21,10 +21,7 @@ USUAL = [{"id": 1, "total": 2.5}, {"id": 2, "total": 3, "note": "x"}] * 10
 )
 def test_a_change_is_told_once(records: list[Any], news: list[str]) -> None:
     schemas = Schemas()
-    told = [
-        [one.text for one in schemas.changes({"": counted(None, run, 0)})]
-        for run in (USUAL, records, records)
-    ]
+    told = [[one.text for one in schemas.changes({"": counted(None, run, 0)})] for run in (USUAL, records, records)]
     assert told == [[], news, []]
 
 

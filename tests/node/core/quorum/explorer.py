@@ -193,9 +193,7 @@ class World:
 
     def send(self, source: NodeId, to: NodeId, message: messages.Message) -> None:
         payload = messages.encode(message)
-        if self.sides.get(source, 0) != self.sides.get(to, 0) or (
-            self.rng.random() < self.loss and not self.calm
-        ):
+        if self.sides.get(source, 0) != self.sides.get(to, 0) or (self.rng.random() < self.loss and not self.calm):
             return
         for _ in range(1 + (self.rng.random() < 0.05)):
             slow = self.rng.random() < 0.03 and not self.calm

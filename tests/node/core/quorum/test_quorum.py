@@ -85,9 +85,7 @@ class Proposal:
     """Node `a` asks for a lease. It knows only the electorate of `names`."""
 
     def __init__(self, names: str) -> None:
-        self.leases = Leases(
-            NodeId("a"), Boot(1), LeaseConfig(ttl=TTL), replicas=3, slots=1, rng=random.Random(1)
-        )
+        self.leases = Leases(NodeId("a"), Boot(1), LeaseConfig(ttl=TTL), replicas=3, slots=1, rng=random.Random(1))
         self.leases.load(msgspec.msgpack.encode(Known([plain(names)], settled=True)))
         self.leases.start(100.0)
         self.results: list[Result] = []

@@ -88,9 +88,7 @@ def test_a_little_room_starts_no_small_bundle(desk: Desk) -> None:
     desk.step(1.0)
     keys = list(desk.bundles[0].specs)
     for some, bundles in ((keys[:100], 4), (keys[100:], 5)):
-        desk.core.reported(
-            [BundleReport(desk.bundles[0], [(Counts(), some)], 0.0, False)], desk.now, desk.wall
-        )
+        desk.core.reported([BundleReport(desk.bundles[0], [(Counts(), some)], 0.0, False)], desk.now, desk.wall)
         desk.flush()
         assert [len(bundle.specs) for bundle in desk.bundles] == [500] * bundles
 
@@ -135,9 +133,7 @@ def apart(count: int = 4, **facts: Any) -> tuple[Desk, Desk, list[str]]:
         desk.join(*members)
     run_all([*desks], 3.0)
     steward.core.steward.handover(range(8))
-    steward.core.steward.leasing.facts[steward.name] = replace(
-        facts_of(steward.name), **facts or {"collects": False}
-    )
+    steward.core.steward.leasing.facts[steward.name] = replace(facts_of(steward.name), **facts or {"collects": False})
     return steward, other, steward.submit(*[spec()] * count)
 
 

@@ -71,9 +71,7 @@ def test_a_publish_that_failed_can_be_cancelled(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize(("said", "state"), [("done", "succeeded"), ("stopped", "cancelled")])
-def test_a_job_that_publishes_by_itself_reports_whether_it_was_cancelled(
-    desk: Desk, said: str, state: str
-) -> None:
+def test_a_job_that_publishes_by_itself_reports_whether_it_was_cancelled(desk: Desk, said: str, state: str) -> None:
     (task,) = desk.submit(spec("solo", **INCREMENTAL))
     job = desk.one("solo")
     desk.wish(task, "cancel")
@@ -170,9 +168,7 @@ def test_a_cancelled_job_is_not_leased_again_when_its_executor_dies() -> None:
     steward.outbox.clear()
     again = Desk("b", boot=2, now=steward.now)
     again.join(member("a"), member("b", boot=2))
-    steward.core.members(
-        {one.id: one for one in (member("a"), member("b", boot=2))}, steward.now, steward.wall
-    )
+    steward.core.members({one.id: one for one in (member("a"), member("b", boot=2))}, steward.now, steward.wall)
     run_all([steward, again], 5.0)
     assert (steward.state(task), again.waiting("solo")) == ("cancelled", [])
 

@@ -24,8 +24,7 @@ def two_letters(desk: Desk, **fields: object) -> tuple[str, list[dict[str, objec
     desk.plan(desk.one("plan"), "x")
     desk.step()
     letters = tuple(
-        DeadLetter(shard="x", stream="s", position=n, step="sink", code="bad", reason="why", record={})
-        for n in (1, 2)
+        DeadLetter(shard="x", stream="s", position=n, step="sink", code="bad", reason="why", record={}) for n in (1, 2)
     )
     desk.end(desk.one("shard"), counts=Counts(3, 1, 0, 2), letters=letters)
     desk.step()
@@ -84,9 +83,7 @@ def again(desk: Desk, task: str, run: str, letters: tuple[DeadLetter, ...]) -> l
     ("fields", "kept"),
     [({}, 0), ({"sink": [{"plugin": "s", "key": ["id"], "mode": "upsert"}]}, 2)],
 )
-def test_a_full_run_replaces_the_dead_letters_of_earlier_runs(
-    desk: Desk, fields: dict[str, object], kept: int
-) -> None:
+def test_a_full_run_replaces_the_dead_letters_of_earlier_runs(desk: Desk, fields: dict[str, object], kept: int) -> None:
     """Otherwise each run that met the record would list it once more, and a replay would write it as often."""
     task, _ = two_letters(desk, **fields)
     bad = DeadLetter(shard="x", stream="s", position=1, step="sink", code="bad", reason="why", record={})

@@ -18,9 +18,7 @@ B = NodeId("b")
         (0.0, True, ["is drained (`collect drain b --cancel` undoes that)"]),
     ],
 )
-def test_a_drained_node_has_another_reason_than_a_paused_node(
-    weight: float, paused: bool, told: list[str]
-) -> None:
+def test_a_drained_node_has_another_reason_than_a_paused_node(weight: float, paused: bool, told: list[str]) -> None:
     desk = Desk("a")
     seen = member("b")
     seen = msgspec.structs.replace(seen, meta=msgspec.structs.replace(seen.meta, weight=weight))

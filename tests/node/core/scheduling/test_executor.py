@@ -33,9 +33,7 @@ class Bench:
         self.executor.lease(owner, [job], now)
         return self.executor.flush()[0]
 
-    def say(
-        self, job: Job, state: str, now: float = 0.0, *, seconds: float = 0.0
-    ) -> list[tuple[NodeId, Report]]:
+    def say(self, job: Job, state: str, now: float = 0.0, *, seconds: float = 0.0) -> list[tuple[NodeId, Report]]:
         """Report as the runner does. Returns the reports that are sent, with their receivers."""
         self.executor.report(Report(key=job.key, state=state, token=(0, "", 0), seconds=seconds), now)
         return self.reports()
@@ -178,9 +176,7 @@ def test_long_jobs_are_bounded_by_the_concurrency() -> None:
     assert bench.executor.credit().long == 4
 
 
-@pytest.mark.parametrize(
-    ("seconds", "least", "most"), [(10.0, 4, 4), (0.0, MAX_SHORT, MAX_SHORT), (0.004, 80, 120)]
-)
+@pytest.mark.parametrize(("seconds", "least", "most"), [(10.0, 4, 4), (0.0, MAX_SHORT, MAX_SHORT), (0.004, 80, 120)])
 def test_short_jobs_are_taken_by_how_long_they_take(seconds: float, least: int, most: int) -> None:
     bench = Bench(concurrency=4)
     for _ in range(300):
@@ -216,16 +212,10 @@ def test_stewards_learn_which_jobs_run_and_peers_how_many_more_could() -> None:
     bench.lease(job)
     bench.executor.tick(3 * HOLDING_INTERVAL)
     effects, _ = bench.executor.flush()
-    held = {
-        e.to: e.message.keys
-        for e in effects
-        if isinstance(e, Send) and isinstance(e.message, messages.Holding)
-    }
+    held = {e.to: e.message.keys for e in effects if isinstance(e, Send) and isinstance(e.message, messages.Holding)}
     assert held == {OLD: [job.key], NEW: []}
     credit = {
-        e.to: e.message.credit
-        for e in effects
-        if isinstance(e, Send) and isinstance(e.message, messages.Reports)
+        e.to: e.message.credit for e in effects if isinstance(e, Send) and isinstance(e.message, messages.Reports)
     }
     assert set(credit) == {OLD, NEW}
     assert all(given[1] <= 3 for given in credit.values())

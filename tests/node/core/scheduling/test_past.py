@@ -99,9 +99,7 @@ def test_a_task_that_two_nodes_accepted_has_both_identities(desk: Desk) -> None:
     (task,) = desk.submit(spec("many"), name="twice", key="key")
     entry, slot = desk.batch(task)[0], desk.reader(task).id.slot
     first = entry.created_ms
-    (submission,) = user_facts.group(
-        [spec("many")], tenant="t", key="other", region="local", name="twice", slots=8
-    )
+    (submission,) = user_facts.group([spec("many")], tenant="t", key="other", region="local", name="twice", slots=8)
     origin = user_facts.Origin(node="b", writer=desk.core.writer)
     ((_, _, part),) = user_facts.submit_facts(submission, origin, tenant="t", key="other", now_ms=first)
     assert isinstance(part, Part)

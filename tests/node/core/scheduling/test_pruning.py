@@ -28,9 +28,7 @@ def scheduled(keep: int = 4, /, **fields: Any) -> tuple[Desk, str]:
 
 
 def run(desk: Desk, number: int, *, dead: bool = False, **fields: Any) -> None:
-    letter = DeadLetter(
-        shard="0", stream="", position=1, step="", code="", reason="", record=f"record {number}."
-    )
+    letter = DeadLetter(shard="0", stream="", position=1, step="", code="", reason="", record=f"record {number}.")
     desk.next_run(number, notes={f"file {number}": number}, letters=(letter,) * dead, **fields)
 
 

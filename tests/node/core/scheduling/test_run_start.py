@@ -277,9 +277,7 @@ def test_a_part_of_a_range_is_covered_by_all_its_shards_or_not_at_all(
     desk: Desk, failing: str, published: tuple[str, ...], missing: tuple[tuple[int, int], ...]
 ) -> None:
     (task,) = desk.submit(spec("many", mode="range", range={"field": "day", "from": 0, "to": 20}))
-    desk.plan(
-        desk.one("plan"), "a", "b", "c", *["late"] * (failing == "late"), a=(0, 10), b=(0, 10), c=(10, 20)
-    )
+    desk.plan(desk.one("plan"), "a", "b", "c", *["late"] * (failing == "late"), a=(0, 10), b=(0, 10), c=(10, 20))
     desk.step()
     for job in desk.waiting("shard"):
         desk.end(job, "failed" if job.key.shard == failing else "done", retryable=False, error="down")
@@ -315,9 +313,7 @@ def test_a_source_without_a_field_continues_where_the_last_run_ended(desk: Desk)
 def test_a_replay_of_dead_letters_does_not_move_it(desk: Desk, state: str) -> None:
     """The positions of a replay are numbers of letters."""
     (task,) = desk.submit(spec("solo", mode="incremental"))
-    letter = DeadLetter(
-        shard="0", stream="", position=["p", 0, 0], step="s", code="c", reason="r", record={"a": 1}
-    )
+    letter = DeadLetter(shard="0", stream="", position=["p", 0, 0], step="s", code="c", reason="r", record={"a": 1})
     desk.end(desk.one("solo"), position="p", letters=(letter,), counts=Counts(read=2, written=1, dead=1))
     desk.step()
     batch, place = desk.batch(task)

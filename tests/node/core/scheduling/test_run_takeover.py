@@ -263,9 +263,7 @@ def test_a_later_run_waits_behind_a_run_whose_wish_is_late() -> None:
     assert not desk.jobs
     wish = CommandFact(1, "run", WALL, [0], run=run)
     at = desk.reader(task).id
-    desk.core.write(
-        at.slot, [(at.batch, key_of("w", at.batch, "late", desk.core.writer), wish)], desk.now, desk.wall
-    )
+    desk.core.write(at.slot, [(at.batch, key_of("w", at.batch, "late", desk.core.writer), wish)], desk.now, desk.wall)
     desk.flush()
     for name in (run, later):
         desk.end(desk.one("solo"))

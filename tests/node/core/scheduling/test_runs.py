@@ -193,9 +193,7 @@ def test_a_failed_shard_lets_the_others_end_first(desk: Desk) -> None:
 
 def test_a_record_set_aside_makes_the_run_partial(desk: Desk) -> None:
     (task,) = desk.submit(spec())
-    letter = DeadLetter(
-        shard="0", stream="s", position=[1, "x", 0], step="x", code="bad", reason="why", record={}
-    )
+    letter = DeadLetter(shard="0", stream="s", position=[1, "x", 0], step="x", code="bad", reason="why", record={})
     desk.end(desk.one("solo"), counts=Counts(2, 1, 0, 1), letters=(letter,))
     desk.step()
     assert desk.state(task) == "partial"

@@ -31,9 +31,7 @@ def test_a_bulk_task_that_takes_long_turns_single_and_shows_its_progress(desk: D
 
 
 @pytest.mark.parametrize(("count", "kinds"), [(2, {"task"}), (FEW, {"task"}), (FEW + 1, {"batch"})])
-def test_the_end_of_a_bulk_is_one_event_a_task_or_one_event_in_all(
-    desk: Desk, count: int, kinds: set[str]
-) -> None:
+def test_the_end_of_a_bulk_is_one_event_a_task_or_one_event_in_all(desk: Desk, count: int, kinds: set[str]) -> None:
     tasks = desk.submit(*[spec("solo")] * count, tenant="t")
     desk.notices.clear()
     for job in desk.waiting("solo"):
@@ -44,9 +42,7 @@ def test_the_end_of_a_bulk_is_one_event_a_task_or_one_event_in_all(
     if kinds == {"task"}:
         assert sorted(str(notice.data["task"]) for notice in desk.notices) == sorted(tasks)
     else:
-        assert [(notice.data["first"], notice.data["tasks"]) for notice in desk.notices] == [
-            (tasks[0], count)
-        ]
+        assert [(notice.data["first"], notice.data["tasks"]) for notice in desk.notices] == [(tasks[0], count)]
     desk.notices.clear()
     desk.step(5.0)
     assert desk.notices == [], "once"

@@ -67,9 +67,7 @@ async def client(node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
 async def inbox(client: Client) -> AsyncIterator[Inbox]:
     """The receiver `ops`."""
     async with listening() as made:
-        await configure(
-            client, {"wait": 0, "resolve_after": 0, "repeat": 0, "receivers.ops": {"url": made.url}}
-        )
+        await configure(client, {"wait": 0, "resolve_after": 0, "repeat": 0, "receivers.ops": {"url": made.url}})
         yield made
         setup = await client.request("GET", "/v1/alerts/setup", AlertSetup)
         await configure(client, {f"receivers.{name}": None for name in setup.receivers})
@@ -95,9 +93,7 @@ def task(name: str, records: int, **more: Any) -> dict[str, Any]:
     }
 
 
-async def test_a_failure_is_held_back_while_silenced_then_told_and_resolved(
-    client: Client, inbox: Inbox
-) -> None:
+async def test_a_failure_is_held_back_while_silenced_then_told_and_resolved(client: Client, inbox: Inbox) -> None:
     assert await collect("alert silence --tasks 'shop-*' --for 1h") == 0
     await over(client, (await client.submit_task(task("shop-a", 1, expect={"records": 5}))).id)
     assert (await firing(client, "shop-a failed")).silenced
@@ -116,9 +112,7 @@ async def test_a_failure_is_held_back_while_silenced_then_told_and_resolved(
     assert (second["status"], second["groupKey"]) == ("resolved", first["groupKey"])
 
 
-async def test_the_warning_of_a_service_is_repeated_until_it_is_acknowledged(
-    client: Client, inbox: Inbox
-) -> None:
+async def test_the_warning_of_a_service_is_repeated_until_it_is_acknowledged(client: Client, inbox: Inbox) -> None:
     await configure(client, {"repeat": 0.1})
     WARNINGS[:] = ["the tape is 9 minutes old"]
     alert = await firing(client, "the tape")
@@ -150,8 +144,7 @@ async def test_a_broken_receiver_has_a_fallback_and_is_an_alert(
 ) -> None:
     monkeypatch.setattr("node.services.alerts.lifecycle.LONGEST_DELAY", 0)
     spares = {
-        f"receivers.for-{name}": {"url": f"{inbox.url}/{name}", "fallback_for": name}
-        for name in ("pager", "ops")
+        f"receivers.for-{name}": {"url": f"{inbox.url}/{name}", "fallback_for": name} for name in ("pager", "ops")
     }
     await configure(client, {"receivers.pager": {"url": f"{inbox.url}/broken", "tenant": "sales"}, **spares})
     assert await collect("alert send 'wrong prices' --tenant sales") == 0
@@ -260,9 +253,7 @@ async def test_a_wrong_setting_is_refused(client: Client, key: str, value: Any, 
 
 async def test_the_alerts_of_a_plugin_are_grouped(client: Client, inbox: Inbox) -> None:
     for days in (3, 4):
-        made = await client.submit_task(
-            task(f"key-{days}", 0, source={"plugin": "grumbler", "records": days})
-        )
+        made = await client.submit_task(task(f"key-{days}", 0, source={"plugin": "grumbler", "records": days}))
         assert (await over(client, made.id)).state == "succeeded"
     alert = await firing(client, "2 tasks: the key expires")
     assert (alert.rule, alert.severity, alert.examples[0].name) == ("plugin", "critical", "key-3")
@@ -272,9 +263,7 @@ async def test_the_alerts_of_a_plugin_are_grouped(client: Client, inbox: Inbox) 
 async def test_apprise_delivers_or_says_that_it_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.services.alerts.delivery.TIMEOUT", 120)
     now, courier = datetime.now(UTC), Courier(Secrets(None), NetworkRules())
-    alert = Alert(
-        id="a", tenant=None, rule="manual", cause="Größe", state="firing", since=now, updated_at=now
-    )
+    alert = Alert(id="a", tenant=None, rule="manual", cause="Größe", state="firing", since=now, updated_at=now)
     message = Message(alert, "phone", "mesh", "http://page")
     async with listening() as inbox:
         url = inbox.url.replace("http", "json")

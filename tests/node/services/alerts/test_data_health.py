@@ -82,17 +82,11 @@ async def test_tasks_that_no_node_can_run(
     nodes: tuple[RunningNode, ...], client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plain = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}
-    await client.submit_task(
-        {**plain, "name": "gpu", "schedule": NEVER, "placement": {"labels": {"gpu": "yes"}}}
-    )
-    await health_becomes(
-        nodes, "failing", "gpu: no node can run it: node a (and 1 more) has label gpu=(none)"
-    )
+    await client.submit_task({**plain, "name": "gpu", "schedule": NEVER, "placement": {"labels": {"gpu": "yes"}}})
+    await health_becomes(nodes, "failing", "gpu: no node can run it: node a (and 1 more) has label gpu=(none)")
     for command in ("show gpu", "why gpu", "doctor", "cluster"):
         await collect(command)
-        assert "no node can run it: node a (and 1 more) has label gpu" in "".join(capsys.readouterr()), (
-            command
-        )
+        assert "no node can run it: node a (and 1 more) has label gpu" in "".join(capsys.readouterr()), command
     assert await read_metrics(nodes, 'collect_health{state="failing"}') == [1, 1]
     await client.control_task("gpu", "pause")
     await health_becomes(nodes, "good")
@@ -132,9 +126,7 @@ async def test_a_scheduled_task_is_failing_until_a_run_succeeds(
 
 
 @pytest.mark.parametrize("remedy", ["replay", "discard"])
-async def test_dead_letters_outlast_later_runs(
-    nodes: tuple[RunningNode, ...], client: Client, remedy: str
-) -> None:
+async def test_dead_letters_outlast_later_runs(nodes: tuple[RunningNode, ...], client: Client, remedy: str) -> None:
     source = nodes[0].root / f"{remedy}.jsonl"
     source.write_text('{"id": 1}\nbroken\nbroken too\n')
     await client.submit_task(copy_lines(remedy, mode="incremental", schedule=NEVER))
@@ -144,9 +136,7 @@ async def test_dead_letters_outlast_later_runs(
     task = await run_once(client, remedy)
     assert (task.last_run, task.dead_letters) == ("succeeded", 2)
     await client.control_task(remedy, "pause")
-    letters = [
-        {"id": letter.id, "record": {"id": 0}} for letter in (await client.list_dead_letters(remedy)).items
-    ]
+    letters = [{"id": letter.id, "record": {"id": 0}} for letter in (await client.list_dead_letters(remedy)).items]
     await health_becomes(nodes, "impaired", f"{remedy}: 2 dead letters")
     await client.control_task(remedy, "resume")
 

@@ -52,9 +52,7 @@ def test_an_alert_waits_fires_resolves_and_begins_anew() -> None:
         ({"state": "resolved"}, {"state": "resolved"}, None),
     ],
 )
-def test_when_the_next_message_is_due(
-    alert: dict[str, Any], last: dict[str, Any], due_after: int | None
-) -> None:
+def test_when_the_next_message_is_due(alert: dict[str, Any], last: dict[str, Any], due_after: int | None) -> None:
     status = AlertStatus(**asdict(lifecycle.present(None, GROUP, now=at(0), wait=0)) | alert, summary="")
     sent = replace(AlertDelivery(since=at(0), state="firing", count=1, at=at(0), outcome="sent"), **last)
     times = (s for s in range(2000) if lifecycle.due(status, sent, now=at(s), interval=100, repeat=1000))
@@ -68,8 +66,7 @@ def failed(name: str, error: str) -> Symptom:
 def test_one_cause_is_one_group_without_the_silenced_tasks() -> None:
     silences = [Silence(id="s", ends_at=at(0), by="me", tasks="old-*")]
     nodes = [
-        [failed(name, f"GET https://shop.test/{name}: refused") for name in names]
-        for names in (("a", "b"), ("old-c",))
+        [failed(name, f"GET https://shop.test/{name}: refused") for name in names] for names in (("a", "b"), ("old-c",))
     ]
     nodes.append([failed("d", "GET https://other.test/d: refused")])
     shop, _ = merged(group for node in nodes for group in grouped(node, silences)).values()

@@ -31,9 +31,7 @@ async def test_a_failed_task_is_found_in_the_archive(tmp_path: Path) -> None:
             await firing(client, "failed")
 
 
-async def test_dead_letters_of_an_old_archived_task_are_found(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_dead_letters_of_an_old_archived_task_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its last run succeeded, so the state of the task does not give them away."""
     monkeypatch.setattr("node.services.alerts.scan.NEWS_FOR_MS", 0)
     (tmp_path / "in.jsonl").write_text('{"id": 1}\nbroken\n')
@@ -41,9 +39,7 @@ async def test_dead_letters_of_an_old_archived_task_are_found(
 
     async def archived_as_succeeded() -> bool:
         archive = node.app.driver.storage.batches.archive
-        return (
-            any(counts["default", "succeeded"] for counts in archive.counts.values()) and not archive.staged
-        )
+        return any(counts["default", "succeeded"] for counts in archive.counts.values()) and not archive.staged
 
     with closing(RunningNode(tmp_path)) as node:
         node.run(ready(node.app))

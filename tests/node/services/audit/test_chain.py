@@ -16,9 +16,7 @@ DAY = 86_400.0
 
 
 def entry(number: int) -> AuditEntry:
-    return AuditEntry(
-        at=f"{number:04d}", who="ci", address="::1", operation="act", on=f"/{number}", status=200
-    )
+    return AuditEntry(at=f"{number:04d}", who="ci", address="::1", operation="act", on=f"/{number}", status=200)
 
 
 def written(folder: Path, *numbers: int) -> Chain:
@@ -88,9 +86,7 @@ def test_a_longer_log_in_place_of_the_true_one_is_found(tmp_path: Path) -> None:
         chain.verify({})
 
 
-def test_old_files_go_and_the_rest_can_still_be_verified(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_old_files_go_and_the_rest_can_still_be_verified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chains, "LARGEST_FILE", 1)
     for number in (1, 2, 3):
         written(tmp_path, number)

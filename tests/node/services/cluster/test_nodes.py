@@ -70,9 +70,7 @@ def test_a_node_that_was_drained_before_it_left_is_no_warning(desk: Desk) -> Non
     assert absent_concerns(desk.core) == []
 
 
-async def test_a_node_that_has_left_is_forgotten_by_name(
-    desk: Desk, nodes: Nodes, retired: list[NodeId]
-) -> None:
+async def test_a_node_that_has_left_is_forgotten_by_name(desk: Desk, nodes: Nodes, retired: list[NodeId]) -> None:
     desk.join(member("a"), stopped("b", "berlin"))
     assert (await nodes.forget_node("berlin")).id == B
     assert retired == [B]
@@ -81,9 +79,7 @@ async def test_a_node_that_has_left_is_forgotten_by_name(
     assert caught.value.problem.status == 404, "it is forgotten"
 
 
-async def test_an_ambiguous_name_is_refused_with_both_ids(
-    desk: Desk, nodes: Nodes, retired: list[NodeId]
-) -> None:
+async def test_an_ambiguous_name_is_refused_with_both_ids(desk: Desk, nodes: Nodes, retired: list[NodeId]) -> None:
     desk.join(member("a"), stopped("b", "berlin"), stopped("c", "berlin"), member("berlin"))
     with pytest.raises(Refused, match="more than one node is called 'berlin': b, berlin"):
         await nodes.forget_node("berlin")

@@ -54,9 +54,7 @@ async def test_live_nodes_with_one_name_are_a_warning(tmp_path: Path) -> None:
         assert concern.what == "2 nodes are called a (a, c)"
 
 
-async def test_a_concern_lasts_from_when_it_was_first_seen(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_concern_lasts_from_when_it_was_first_seen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     desk, now = Desk("a"), 1_700_000_000_000
     monkeypatch.setattr(health, "wall_ms", lambda: now)
     desk.join(member("a"), member("b", state=State.DEAD))

@@ -59,9 +59,7 @@ async def test_real_nodes_are_compared(tmp_path: Path, monkeypatch: pytest.Monke
             monkeypatch.setattr("node.services.doctor.service.Doctor._read_clock", ahead)
             with closing(RunningNode(tmp_path, "second", join=one.token)) as other:
                 await ready(one.app, other.app)
-                found = {
-                    each.check: each for each in await client.request("GET", "/v1/doctor", list[Diagnosis])
-                }
+                found = {each.check: each for each in await client.request("GET", "/v1/doctor", list[Diagnosis])}
     assert found["clocks"].what.startswith("the clock of second is 3,")
     assert found["secrets"].what == "second lacks EARLY"
     assert found["ports"].state == "good"
@@ -76,9 +74,7 @@ async def test_a_lost_root_is_explained_and_comes_back_with_its_id(
     source, sink = {"plugin": "csv", "path": "in.csv"}, {"plugin": "jsonl", "path": "out"}
     with closing(RunningNode(tmp_path, settings=shared)) as node:
         async with Client([node.url]) as client:
-            await client.submit_task(
-                {"name": "copy", "schedule": "0 0 1 1 *", "source": source, "sink": sink}
-            )
+            await client.submit_task({"name": "copy", "schedule": "0 0 1 1 *", "source": source, "sink": sink})
     root_id = marker.read_text()
     marker.unlink()
     marker.symlink_to(tmp_path)  # unreadable, even for root

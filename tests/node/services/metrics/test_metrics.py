@@ -165,9 +165,7 @@ async def test_many_tenants_share_series_that_never_decrease(tmp_path: Path) -> 
         runs = 1
 
         async def metrics(self) -> Iterable[Metric]:
-            return [
-                Metric("collect_runs_total", "counter", "", self.runs, {"tenant": name}) for name in tenants
-            ]
+            return [Metric("collect_runs_total", "counter", "", self.runs, {"tenant": name}) for name in tenants]
 
     async with host_of(Desk(), tmp_path) as host:
         service = Runs(host)

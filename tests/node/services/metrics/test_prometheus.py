@@ -24,8 +24,7 @@ from tests.servers import ROOT, program, running
 
 FOLDER = ROOT / "examples" / "monitoring"
 RULES = {
-    rule["alert"]: rule["expr"]
-    for rule in yaml.safe_load((FOLDER / "rules.yml").read_text())["groups"][0]["rules"]
+    rule["alert"]: rule["expr"] for rule in yaml.safe_load((FOLDER / "rules.yml").read_text())["groups"][0]["rules"]
 }
 PANELS = [
     target["expr"].replace("$tenant", ".*").replace("$__rate_interval", "5m")
@@ -62,9 +61,7 @@ def test_each_rule_fires_for_its_fault_alone(tmp_path: Path) -> None:
 
     file = tmp_path / "test.yml"
     file.write_text(json.dumps({"rule_files": [str(FOLDER / "rules.yml")], "tests": list(map(case, RULES))}))
-    done = subprocess.run(
-        [program("promtool"), "test", "rules", file], capture_output=True, text=True, check=False
-    )
+    done = subprocess.run([program("promtool"), "test", "rules", file], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -76,9 +73,7 @@ async def fill(node: RunningNode) -> str:
     await cache.get("page", ["home"])
     async with Client([node.url]) as client:
         await create(client, "full", tasks=1)
-        await client.control_task(
-            (await client.submit_task({**YEARLY, "name": "yearly", "tenant": "full"})).id, "run"
-        )
+        await client.control_task((await client.submit_task({**YEARLY, "name": "yearly", "tenant": "full"})).id, "run")
         for number in range(MOST + 2):
             task = await client.submit_task({**SMALL, "tenant": f"tenant-{number}"})
         await over(client, task.id)
@@ -114,9 +109,7 @@ def test_prometheus_has_data_for_every_rule_and_every_panel(tmp_path: Path) -> N
     with closing(RunningNode(tmp_path)) as node:
         (tmp_path / "collect.token").write_text(node.run(fill(node)))
         config = re.sub(r"\d+s\b", "2s", (FOLDER / "prometheus.yml").read_text()).replace("https", "http")
-        (tmp_path / "prometheus.yml").write_text(
-            re.sub(r'"node-a.*"', f'"{node.url.removeprefix("http://")}"', config)
-        )
+        (tmp_path / "prometheus.yml").write_text(re.sub(r'"node-a.*"', f'"{node.url.removeprefix("http://")}"', config))
         shutil.copy(FOLDER / "rules.yml", tmp_path)
         try:
             with running(command, tmp_path, all_have_data):

@@ -94,9 +94,7 @@ def change(base: Base | Documents, table: str, column: str, value: int) -> None:
 
 
 @contextlib.asynccontextmanager
-async def node(
-    root: Path, name: str, join: App | None = None, **urls: str
-) -> AsyncIterator[tuple[App, Client]]:
+async def node(root: Path, name: str, join: App | None = None, **urls: str) -> AsyncIterator[tuple[App, Client]]:
     stores = {store: StoreConfig(url=url) for store, url in urls.items()}
     config = msgspec.structs.replace(local_config(root, name), stores=stores)
     app = App(config, join=token_of(join) if join else None)
@@ -128,11 +126,7 @@ async def warned(client: Client, *, wanted: bool = True) -> None:
 
 
 async def findings(client: Client, *, repair: bool = False) -> list[Finding]:
-    return [
-        line.finding
-        async for line in client.verify_data(repair=repair)
-        if line.finding and line.stage == "stores"
-    ]
+    return [line.finding async for line in client.verify_data(repair=repair) if line.finding and line.stage == "stores"]
 
 
 def states(base: Base | Documents, table: str = TASKS) -> dict[str, str]:
@@ -140,9 +134,7 @@ def states(base: Base | Documents, table: str = TASKS) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("store", ["mysql", "postgresql", "mongodb"])
-async def test_a_mirror_catches_up_and_is_verified(
-    store: str, request: pytest.FixtureRequest, tmp_path: Path
-) -> None:
+async def test_a_mirror_catches_up_and_is_verified(store: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     server = request.getfixturevalue("mariadb" if store == "mysql" else store)
     base = Documents(server) if store == "mongodb" else Base(server)
     async with Relay(base.url) as relay, node(tmp_path, "a", None, **{store: relay.url}) as (_, client):
@@ -211,9 +203,7 @@ async def test_tasks_from_a_queue_and_events_outlast_an_outage(rabbitmq: str, tm
         return {event["data"]["task"] for event in events.messages()}
 
     async def put(body: bytes, **properties: Any) -> None:
-        await channel.basic_publish(
-            body, routing_key="collect.tasks", properties=Basic.Properties(**properties)
-        )
+        await channel.basic_publish(body, routing_key="collect.tasks", properties=Basic.Properties(**properties))
 
     async with events.channel() as channel, Relay(rabbitmq) as relay:
         await channel.queue_declare("collect.tasks", durable=True, arguments={"x-max-length": 100})

@@ -143,16 +143,12 @@ async def test_tasks_wait_until_the_limit_is_raised(
         return web.json_response([{"n": 1}])
 
     async def allow(most: int) -> None:
-        await client.request(
-            "PUT", f"/v1/config/concurrency.{plugin}", dict, body=encode({"value": {"max": most}})
-        )
+        await client.request("PUT", f"/v1/config/concurrency.{plugin}", dict, body=encode({"value": {"max": most}}))
 
     async def submit(path: str, **limits: Any) -> str:
         url = str(target.make_url(path))
         source = {"plugin": plugin, **({"urls": [url]} if plugin == "crawl" else {"url": url})}
-        return (
-            await client.submit_task({"source": source, "sink": {"plugin": "discard"}, "limits": limits})
-        ).id
+        return (await client.submit_task({"source": source, "sink": {"plugin": "discard"}, "limits": limits})).id
 
     await ready(node.app)
     async with RawTestServer(answer) as target, Client([node.url]) as client:

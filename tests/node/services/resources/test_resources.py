@@ -87,9 +87,7 @@ async def test_what_people_type(
 async def test_a_permit_expires(client: Client) -> None:
     await configure(client, "concurrency.brief", {"max": 1})
     for holder in "ab":
-        await client.request(
-            "PUT", f"/v1/resources/brief/permits/{holder}", Allocation, body=b'{"ttl": "1s"}'
-        )
+        await client.request("PUT", f"/v1/resources/brief/permits/{holder}", Allocation, body=b'{"ttl": "1s"}')
     assert "a" not in (await uses(client))["concurrency.brief"].holders
 
 
@@ -123,9 +121,7 @@ async def test_a_task_above_its_memory_fails_alone(client: Client, monkeypatch: 
     monkeypatch.setattr("node.services.resources.limits.LEAST_MEMORY", 0)
     await configure(client, "memory.task.large", "1MiB")
     endless = {**SMALL, "source": {"plugin": "bench", "records": 1000}, "limits": {"rate": 1}}
-    task = await over(
-        client, (await client.submit_task({**endless, "name": "large", "retry": {"attempts": 1}})).id
-    )
+    task = await over(client, (await client.submit_task({**endless, "name": "large", "retry": {"attempts": 1}})).id)
     assert task.state == "failed"
     assert b"memory.task.large = 1 MiB" in encode(task)
     assert (await over(client, (await client.submit_task(SMALL)).id)).state == "succeeded"

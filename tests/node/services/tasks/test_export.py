@@ -77,9 +77,7 @@ async def test_a_missing_file_is_refused_before_anything_is_sent(out: Path) -> N
     assert sent == []
 
 
-async def test_the_work_grows_linearly_with_the_parts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_the_work_grows_linearly_with_the_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ten times the parts cost at most ten times the bytes of manifests read and names hashed."""
     read: list[int] = []
     hashed: list[int] = []

@@ -60,9 +60,7 @@ async def test_each_member_is_answered_with_its_own_task(service: Tasks) -> None
     [{"tenant": "other"}, {"key": "mine"}, {"name": "mine"}, {"schedule": "every 1d"}, {"durability": 1}],
 )
 async def test_submits_that_do_not_join(service: Tasks, other: dict[str, Any]) -> None:
-    first, second, third = await asyncio.gather(
-        submit(service, 1), submit(service, 2, **other), submit(service, 3)
-    )
+    first, second, third = await asyncio.gather(submit(service, 1), submit(service, 2, **other), submit(service, 3))
     assert (batches([first, third]), batches([first, second])) == (1, 2)
 
 

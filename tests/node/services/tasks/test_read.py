@@ -69,9 +69,7 @@ def state_of(desk: Desk, task: str) -> str:
 async def test_a_list_by_state_has_each_task_in_that_state(desk: Desk, compactor: Compactor) -> None:
     every = await ids(desk, compactor)
     states = {task: state_of(desk, task) for task in every}
-    assert {"succeeded", "failed", "running", "pending", "scheduled", "paused", "cancelled"} <= set(
-        states.values()
-    )
+    assert {"succeeded", "failed", "running", "pending", "scheduled", "paused", "cancelled"} <= set(states.values())
     for count in (1, 2):
         for wanted in itertools.combinations(TASK_STATES, count):
             found = await ids(desk, compactor, state=list(wanted))

@@ -55,9 +55,7 @@ async def status_of(service: Tasks, task: str) -> int:
 
 
 @pytest.mark.parametrize(("names", "status"), [("a", 404), ("ab", 503)])
-async def test_a_task_is_absent_only_if_every_live_replica_says_so(
-    tmp_path: Path, names: str, status: int
-) -> None:
+async def test_a_task_is_absent_only_if_every_live_replica_says_so(tmp_path: Path, names: str, status: int) -> None:
     """Node b does not answer."""
     async with service_of(node_of(*names), tmp_path) as service:
         assert await status_of(service, ABSENT) == status

@@ -70,9 +70,7 @@ async def pair(folder: Path, *, connected: bool) -> AsyncIterator[Pair]:
 
 
 @pytest.mark.parametrize(("name", "kind"), [(None, "key-reused"), ("weather", "other-spec")])
-async def test_one_of_two_conflicting_requests_is_refused(
-    tmp_path: Path, name: str | None, kind: str
-) -> None:
+async def test_one_of_two_conflicting_requests_is_refused(tmp_path: Path, name: str | None, kind: str) -> None:
     async with pair(tmp_path, connected=True) as both:
         won, lost = await both.submit_both(name)
         assert won.created
@@ -96,9 +94,7 @@ async def test_an_accepted_request_that_lost_is_a_warning(tmp_path: Path, name: 
             (warning,) = task.warnings
             reused = "name" if name else "Idempotency-Key"
             assert warning.startswith(f"another request with this {reused} and a different spec")
-            assert warning.endswith(
-                "through node b: this spec counts, but a run that has begun may use the other one"
-            )
+            assert warning.endswith("through node b: this spec counts, but a run that has begun may use the other one")
         with pytest.raises(Refused) as caught:
             await both.submit(1, OTHER, name)
         assert caught.value.problem.status == 409, "the same request again is refused"
@@ -161,9 +157,7 @@ async def test_nor_does_the_repetition_of_a_request_that_brought_it_back_before(
 
 
 @pytest.mark.parametrize("name", [None, "weather"])
-async def test_a_repeated_request_counts_only_disks_that_have_the_task(
-    tmp_path: Path, name: str | None
-) -> None:
+async def test_a_repeated_request_counts_only_disks_that_have_the_task(tmp_path: Path, name: str | None) -> None:
     async with pair(tmp_path, connected=False) as both:
         both.desks[0].durable = False
         for _ in range(2):

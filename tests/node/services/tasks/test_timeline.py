@@ -10,9 +10,7 @@ from tests.node.core.harness import spec
 def test_changes_are_told_without_the_options_of_plugins() -> None:
     feed = Feed()
     feed.desk.step()
-    feed.desk.wish(
-        feed.id, "replace", spec=spec(schedule="every 1h", source={"plugin": "solo", "key": "sesame"})
-    )
+    feed.desk.wish(feed.id, "replace", spec=spec(schedule="every 1h", source={"plugin": "solo", "key": "sesame"}))
     feed.desk.wish(feed.id, "pause")
     texts = [entry.text for entry in timeline(feed.reader())]
     assert texts[:2] == ["paused", "schedule changed from every 30s to every 1h; source.key changed"]

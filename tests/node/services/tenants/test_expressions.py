@@ -58,9 +58,7 @@ async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
         return (await owner.get_task(name)).state == "paused"
 
     async def collected() -> bool:
-        return any(
-            run.state == "succeeded" and run.records.written == 1 for run in await owner.list_runs(name)
-        )
+        return any(run.state == "succeeded" and run.records.written == 1 for run in await owner.list_runs(name))
 
     monkeypatch.setattr("node.execution.watchdog.HANG_CPU", 2.0)
     monkeypatch.setenv("COLLECT_URL", node.url)
@@ -93,9 +91,7 @@ async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
         ({"plugin": "lines", "path": "a", "pattern": "(" * 99_999}, "shorten its options"),
     ],
 )
-async def test_text_that_is_expensive_to_compile_is_refused(
-    owner: Client, source: dict[str, Any], error: str
-) -> None:
+async def test_text_that_is_expensive_to_compile_is_refused(owner: Client, source: dict[str, Any], error: str) -> None:
     with pytest.raises(ProblemError) as refused:
         await owner.submit_task({**SMALL, "source": source})
     assert error in str(refused.value.problem)
@@ -141,8 +137,6 @@ async def test_a_submit_neither_compiles_nor_evaluates_patterns(
     (node.root / "marked1.log").write_text("marked\n")
     source = {"plugin": "lines", "path": "marked[0-9].*", "pattern": "(?P<marked>.*)"}
     transform = [{"plugin": "fields", "types": {"day": "date"}, "formats": {"day": "marked %d.%m.%Y"}}]
-    ended = await over(
-        owner, (await owner.submit_task({**SMALL, "source": source, "transform": transform})).id
-    )
+    ended = await over(owner, (await owner.submit_task({**SMALL, "source": source, "transform": transform})).id)
     assert (ended.state, ended.run and ended.run.records.written) == ("succeeded", 1)
     assert not [text for text in used if "marked" in text]

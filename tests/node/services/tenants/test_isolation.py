@@ -25,9 +25,7 @@ async def error_of(client: Client, spec: dict[str, Any]) -> str | None:
     return task.run.error
 
 
-async def test_tasks_use_only_the_folder_of_their_tenant(
-    node: RunningNode, owner: Client, tmp_path: Path
-) -> None:
+async def test_tasks_use_only_the_folder_of_their_tenant(node: RunningNode, owner: Client, tmp_path: Path) -> None:
     (node.root / "private.jsonl").write_text('{"private":1}\n')
     assert await error_of(owner, copying("private.jsonl", "private")) is None
     async with Client([node.url], await create(owner, "filer")) as client:
@@ -88,9 +86,7 @@ async def test_a_tenant_does_not_get_the_sign_in_of_another(node: RunningNode, o
 
 
 def test_a_tenant_gets_no_more_than_the_node_has() -> None:
-    rules = TenantRules(
-        NetworkRules(["10.0.0.0/8"], ["10.1.9.0/24"]), "t", ("10.1.0.0/16", "192.168.0.0/16", "::/0")
-    )
+    rules = TenantRules(NetworkRules(["10.0.0.0/8"], ["10.1.9.0/24"]), "t", ("10.1.0.0/16", "192.168.0.0/16", "::/0"))
     addresses = ("10.1.0.1", "10.2.0.1", "10.1.9.1", "192.168.0.1", "::1", "8.8.8.8")
     assert [address for address in addresses if rules.refusal(address) is None] == ["10.1.0.1", "8.8.8.8"]
     roots = FolderRoots({name: Path(name) for name in ("default", "crm", "payroll")})

@@ -21,9 +21,7 @@ from tests.node.transport.kit import until
 from tests.scenarios import mesh
 
 
-async def test_too_many_tasks_are_refused_but_a_repeated_request_is_not(
-    node: RunningNode, owner: Client
-) -> None:
+async def test_too_many_tasks_are_refused_but_a_repeated_request_is_not(node: RunningNode, owner: Client) -> None:
     async with Client([node.url], await create(owner, "few", tasks=2)) as client:
         tasks = [await client.submit_task(YEARLY, key=key) for key in "aaba"]
         for attempt in (client.submit_task(YEARLY), client.submit_batch(encode(YEARLY))):
@@ -46,9 +44,7 @@ async def test_a_used_up_quota_holds_all_work(
         waiting = await client.submit_task(YEARLY)
         await client.submit_task({**SMALL, "sink": {"plugin": "jsonl", "path": "out"}})
         await until(lambda: node.app.core.table.backlog.limits.get(name) == 0, "the quota is used up", 60)
-        with pytest.raises(
-            ProblemError, match=f"has used about .* its quota {quota} is 5: it must wait until"
-        ):
+        with pytest.raises(ProblemError, match=f"has used about .* its quota {quota} is 5: it must wait until"):
             await client.submit_task(SMALL)
         await client.control_task(waiting.id, "run")
         await over(owner, (await owner.submit_task(SMALL)).id)

@@ -43,9 +43,7 @@ def both(node: RunningNode) -> Neighbours:
             await rival.store_secret("rival.KEY", "its value")
             await rival.acquire_lock("x", ttl=3600, holder="rival")
             await rival.request("POST", "/v1/alerts", dict, body=encode({"text": "rival"}))
-            await rival.request(
-                "POST", "/v1/silences", dict, body=encode({"expires": "1h", "reason": "rival"})
-            )
+            await rival.request("POST", "/v1/silences", dict, body=encode({"expires": "1h", "reason": "rival"}))
             specs = copying("rival.jsonl", name="x"), {**SMALL, "name": "rival", "expect": {"records": 99}}
             tasks = [await over(rival, (await rival.submit_task(spec)).id) for spec in specs]
             tasks.append(await rival.submit_task({**YEARLY, "name": "rival-later"}))
@@ -67,9 +65,7 @@ def path_of(route: Route, **parts: str) -> str:
 
 
 @pytest.mark.parametrize("route", GUARDED, ids=lambda route: route.name)
-async def test_a_token_has_its_role_in_its_tenant_alone(
-    http: ClientSession, both: Neighbours, route: Route
-) -> None:
+async def test_a_token_has_its_role_in_its_tenant_alone(http: ClientSession, both: Neighbours, route: Route) -> None:
     """The request has a mistake that is found only after the token was checked, so it changes nothing."""
     for role in ROLES:
         for tenant in ("curious", "rival"):
@@ -152,9 +148,7 @@ async def test_a_body_cannot_name_another_tenant(node: RunningNode, both: Neighb
             curious.revoke_access_token("rival-admin"),
             curious.delete_secret("rival.KEY"),
         ):
-            with pytest.raises(
-                ProblemError, match=r"your token is for|no valid access token|secrets of your tenant"
-            ):
+            with pytest.raises(ProblemError, match=r"your token is for|no valid access token|secrets of your tenant"):
                 await attempt
         lines = SMALL, SMALL, foreign, {**SMALL, "isolated": False}
         ids = (await curious.submit_batch(b"\n".join(map(encode, lines)))).ids

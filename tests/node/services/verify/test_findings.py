@@ -53,9 +53,7 @@ def test_a_run_that_the_ledger_does_not_know_is_not_compared() -> None:
 
 
 def test_a_missing_manifest_of_a_run_with_records_is_a_finding() -> None:
-    (found,) = of_folder(
-        task(), "n", answer(runs={}, problems=[("manifest", "_manifest.json", "is missing")])
-    )
+    (found,) = of_folder(task(), "n", answer(runs={}, problems=[("manifest", "_manifest.json", "is missing")]))
     assert (found.kind, found.file, found.repaired) == ("manifest", "/out/_manifest.json", False)
 
 

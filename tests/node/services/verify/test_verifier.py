@@ -68,9 +68,7 @@ async def test_sinks_and_nodes_that_were_not_checked_are_named(
         async with Client([node.url]) as client:
             for name in "abcdefg":
                 sink = {"plugin": "sqlite", "path": f"{name}.db", "table": "rows"}
-                await over(
-                    client, (await client.submit_task({"name": name, "source": source, "sink": sink})).id
-                )
+                await over(client, (await client.submit_task({"name": name, "source": source, "sink": sink})).id)
         code, out = await verify()
         assert (code, "all sound" in out) == (3, False)
         assert "sqlite sinks were not checked: a, b, c, d, e and 2 more" in out

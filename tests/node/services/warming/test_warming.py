@@ -27,9 +27,7 @@ async def answer(request: web.Request) -> web.Response:
     return web.Response(text="", content_type="text/html")
 
 
-async def test_a_run_finds_worker_token_robots_and_connection(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_run_finds_worker_token_robots_and_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The runs never fall due. The search is made to see them as near."""
     monkeypatch.setattr(service, "EVERY", 0.05)
     monkeypatch.setattr(LiveTask, "until_next", lambda *_: service.AHEAD)
